@@ -4489,7 +4489,7 @@ MUTANTS: Final = (
     Mutant(
         "tiers: the pool is exclusive above a disk that keeps up",
         "umbp/reuse/size_judge.py",
-        " and NEARLY * disk_size < pool + gpu",
+        " and not self.is_covered_by(disk_size)",
         "",
         ("tests/cases/test_disk_adds_capacity.py",),
     ),

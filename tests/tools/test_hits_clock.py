@@ -132,6 +132,11 @@ def test_each_backend_has_to_keep_up_with_each_peer_that_has_its_defaults(runs, 
     assert results.verdict([result_of(*one) for one in runs.items()]) == status
 
 
+@pytest.mark.parametrize(("turns", "status"), [(9.8, 0), (9.6, 1)])
+def test_a_disk_has_to_keep_up_with_the_same_pool_without_one(turns, status):
+    assert results.verdict([result_of("umbp", 10), result_of("umbp+disk=8:1:5", turns)]) == status
+
+
 def test_the_verdict_compares_only_equal_loads_and_seeds():
     other = attrs.evolve(LOAD, agents=16)
     runs = [result_of("umbp", 10), result_of("simple", 8), result_of("simple", 30, seed=2)]

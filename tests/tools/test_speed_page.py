@@ -10,6 +10,7 @@ import re
 import statistics
 from pathlib import Path
 
+import attrs
 import pytest
 
 from benchmarks.hits.clock import results as clock
@@ -315,6 +316,29 @@ def test_the_manual_has_every_run_of_the_clock_and_no_backend_loses():
         columns = (16, 24, 32, 48) if engines == 1 else (16, 32)
         cells = (cell(found[agents]) if agents in found else "" for agents in columns)
         assert row(*cells) in page("docs/speed.md"), (family, engines, str(contender))
+    assert min(one.ratio for one in clock.pairs(runs.values())) >= clock.LEAST_RATIO
+
+
+def test_the_manual_has_every_run_with_a_disk_and_no_disk_costs_turns():
+    runs, rows = clock.read(ROOT / "benchmarks/results/hits_disk.json"), {}
+    for (load, contender, _), one in runs.items():
+        rows.setdefault((contender.disk, load.family, load.agents), []).append(one)
+
+    def mean(disk, family, agents, figure="turns_a_minute"):
+        assert len(seeds := rows[disk, family, agents]) == 3
+        return statistics.fmean((attrs.asdict(one.figures) | one.notes)[figure] for one in seeds)
+
+    loads = ("llama", 32), ("qwen3.5", 32), ("kimi-linear", 32), ("gemma3", 24)
+    for disk in {one for one, _, _ in rows}:
+        if disk is None or disk.size == 29:
+            figures = [
+                (mean(disk, "llama", n), mean(disk, "llama", n, "ttft_p90_s")) for n in (24, 32, 48)
+            ]
+            cells = [f"{turns:.1f} / {p90_s:.0f}" for turns, p90_s in figures]
+            daily_tb = disk and mean(disk, "llama", 32, "written_gb_per_s") * 86.4
+            expect(SPEED, row(*cells, f"{daily_tb / 3.8:.1f}" if disk else ""))
+        else:
+            expect(SPEED, row(*(f"{mean(disk, *one) / mean(None, *one):.2f}" for one in loads)))
     assert min(one.ratio for one in clock.pairs(runs.values())) >= clock.LEAST_RATIO
 
 

@@ -87,6 +87,13 @@ def test_a_disk_is_room_for_answers_only_while_it_keeps_up(disk_size, stored):
     assert about_documents == stored
 
 
+@pytest.mark.parametrize(("disk_size", "drops"), [(0, True), (TIGHT, True), (4 * TIGHT, False)])
+def test_no_answer_is_given_up_above_a_large_disk(disk_size, drops):
+    model = own(TIGHT, capacity=4 * TIGHT)
+    talks(model, 5, 2, nothing, disk_size=disk_size)
+    assert bool(model.take_dropped()) == drops
+
+
 @POOLS
 def test_the_shadows_learn_from_answers_that_were_not_stored(pool):
     model = pool(TIGHT)

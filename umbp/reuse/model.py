@@ -329,7 +329,9 @@ class ReuseModel:
         if answer:
             stored = min(stored, prompt.length + len(answer) * is_kept)
             record = AnswerRecord(self.now, answer, priority, prompt.length, stored)
-            self._answers.add(record, is_stored=is_kept and self._is_own)
+            # A large disk keeps an answer anyway, and one that is taken back would count as new.
+            may_drop = self._is_own and not self._judge.is_covered_by(disk_size)
+            self._answers.add(record, is_stored=is_kept and may_drop)
         self._answers.forget(self._horizon.size / NEARLY + self._gpu_size)
         return priority
 

@@ -79,6 +79,10 @@ class SizeJudge:
         usual = sorted(self._distances)[int(_USUAL_SHARE * len(self._distances))]
         return self._pool_size - usual / NEARLY
 
+    def is_covered_by(self, disk_size: float) -> bool:
+        """Returns whether a disk of this size restores all that pool and GPU could hold."""
+        return NEARLY * disk_size >= self._pool_size + self._gpu_size
+
     def observe(self, reuse: Reuse, disk_size: float = 0) -> None:
         """Notes a request. The exclusive mode gains nothing that a disk of this size restores."""
         pool, gpu = self._pool_size, self._gpu_size
@@ -104,7 +108,7 @@ class SizeJudge:
         is_on_trial = 0 < NEARLY * pool < gpu and is_filling and not self._reset_cost
         has_passed = self.is_ample and self._in_time_total > pool
         may_gain = self.is_too_small or (is_on_trial and not has_passed)
-        self.wants_exclusive = may_gain and NEARLY * disk_size < pool + gpu
+        self.wants_exclusive = may_gain and not self.is_covered_by(disk_size)
         self.is_exclusive = self.wants_exclusive and reuse.footprint > gpu
 
     def _count(self, reuse: Reuse, disk_size: float) -> None:

@@ -39,9 +39,11 @@ class Result:
 
     def __str__(self) -> str:
         (load, contender, seed), figures = self.key, self.figures
+        written = self.notes.get("written_gb_per_s")
         return (
             f"seed {seed}, {load.agents} agents, {contender}: {figures.turns_a_minute:.1f} turns a "
-            f"minute, p90 {figures.ttft_p90_s:.1f} s, {figures.computed_share:.1%} computed "
+            f"minute, p90 {figures.ttft_p90_s:.1f} s, {figures.computed_share:.1%} computed"
+            f"{'' if written is None else f', {written:.3f} GB/s written'} "
             f"({self.notes.get('cpu_s')} s of CPU)"
         )
 
@@ -118,13 +120,15 @@ class Pair(NamedTuple):
 
 def _is_rival(ours: Contender, peer: Contender) -> bool:
     """Only a shared pool has to keep up with a router that it does not have."""
+    if ours.disk is not None and peer == attrs.evolve(ours, disk=None):
+        return True
     is_fair = ours.sticky or not peer.sticky or ours.connector == "umbp-shared"
     has_defaults = ours.has_default_flags and peer.has_default_flags
     return ours.connector in OURS and peer.connector in PEERS and has_defaults and is_fair
 
 
 def pairs(results: Iterable[Result]) -> Iterator[Pair]:
-    """Compares each of umbp's backends with each peer that has its defaults."""
+    """Compares each backend with each peer that has its defaults, and a disk with no disk."""
     for load, rows in _by_load(results):
         for ours, peer in itertools.permutations(rows, 2):
             seeds = {one.key.seed for one in rows[ours]} & {one.key.seed for one in rows[peer]}
