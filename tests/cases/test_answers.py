@@ -148,13 +148,11 @@ def test_a_disk_gets_no_answers_that_never_come_back(start, tmp_path):
     engine = start(disk_path=str(tmp_path), disk_capacity_bytes=600 * PAGE_BYTES)
     chats, manager = taught(engine), engine.workers.connectors[0].worker_side._pool._manager
 
-    def written():
-        until(lambda: all(manager.tier.contains(managers.held_keys(manager.host))))
-        return set(managers.held_keys(manager.host))
-
-    before = written()
+    before = set(managers.held_keys(manager.host))
     chats.go_on(continues=False)
-    assert len(written() - before) == 8 * QUESTION // engine.world.model.block_tokens
+    new = list(set(managers.held_keys(manager.host)) - before)
+    until(lambda: all(manager.tier.contains(new)))
+    assert len(new) == 8 * QUESTION // engine.world.model.block_tokens
 
 
 @pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.HYBRID])

@@ -72,6 +72,7 @@ def lasting_warnings(folder, caplog, options, *, engines=1, role="kv_both"):
     return [one for one in caplog.messages if "will restore little" in one], cache.nbytes
 
 
+LRU = {"eviction_policy": "lru"}
 SHARED = {"backend": "shared"}
 
 
@@ -84,8 +85,10 @@ SHARED = {"backend": "shared"}
         (SHARED | {"capacity_bytes": 1.5}, 2, "capacity_bytes"),
         (SHARED | {"capacity_bytes": 1, "disk_capacity_bytes": 8}, 2, ""),
         (SHARED | {"capacity_bytes": 1, "lazy_offload": True}, 1, ""),
-        ({"total_capacity_bytes": 0.5, "disk_capacity_bytes": 1}, 1, "disk_capacity_bytes"),
-        ({"total_capacity_bytes": 0.5, "disk_capacity_bytes": 1.5}, 2, ""),
+        (LRU | {"total_capacity_bytes": 0.5, "disk_capacity_bytes": 1}, 1, "disk_capacity_bytes"),
+        (LRU | {"total_capacity_bytes": 0.5, "disk_capacity_bytes": 1.5}, 2, ""),
+        # This pool becomes exclusive.
+        ({"total_capacity_bytes": 0.5, "disk_capacity_bytes": 1}, 1, ""),
     ],
 )
 def test_a_shared_pool_or_a_disk_below_the_kv_caches_gets_a_warning(

@@ -140,15 +140,20 @@ SETTINGS: Final = (
         "They say which process checks or advises which host at the start. A trait draws hosts.",
         only_in="""
         start/config.py start/private_pools.py vllm_compat/engine.py vllm_compat/nodes.py
-        vllm_compat/host_engines.py
+        vllm_compat/host_engines.py vllm_compat/numa_bind.py
         """,
+    ),
+    Undrawn(
+        "numa_bind numa_bind_nodes _numa_bind_auto data_parallel_rank_local",
+        "They decide only a warning at the start.",
+        only_in="vllm_compat/numa_bind.py",
     ),
     Undrawn(
         "distributed_executor_backend",
         "The simulator is its own executor. umbp refuses some, and logs a line about others.",
         only_in="""
         start/config.py start/private_pools.py vllm_compat/engine.py overlap/engine.py
-        vllm_compat/host_engines.py
+        vllm_compat/host_engines.py vllm_compat/numa_bind.py
         """,
     ),
     Undrawn(

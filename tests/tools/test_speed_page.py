@@ -325,7 +325,8 @@ def test_the_manual_has_every_run_with_a_disk_and_no_disk_costs_turns():
         rows.setdefault((contender.disk, load.family, load.agents), []).append(one)
 
     def mean(disk, family, agents, figure="turns_a_minute"):
-        assert len(seeds := rows[disk, family, agents]) == 3
+        seeds = rows[disk, family, agents]
+        assert len(seeds) == 3
         return statistics.fmean((attrs.asdict(one.figures) | one.notes)[figure] for one in seeds)
 
     loads = ("llama", 32), ("qwen3.5", 32), ("kimi-linear", 32), ("gemma3", 24)

@@ -50,7 +50,7 @@ def numa_balancing(host: Host, _plan: EnginePlan) -> Finding:
         return ok("off")
     return warn(
         "automatic NUMA balancing is on, and AMD's driver may pause a GPU when Linux moves pages",
-        "run sysctl kernel.numa_balancing=0 on the host, as AMD advises",
+        "set kernel.numa_balancing=0 on the host, as AMD advises",
     )
 
 

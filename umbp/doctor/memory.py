@@ -322,7 +322,7 @@ def numa(host: Host, plan: EnginePlan) -> Finding:
         place = (
             f"--preferred={gpus[0]}" if len(gpus) == 1 else f"--interleave={nodes.for_interleaving}"
         )
-        return ok(f"{near}; numactl {place} umbp serve shared puts the pool there{first}")
+        return ok(f"{near}; numactl {place} umbp serve shared puts the pool there" + first)
     if wanted is None and len(gpus) == 1 and pool_bytes(plan):
         advice = f"set option numa_node to {gpus[0]}, or start vLLM under numactl{first}"
         return warn(f"{near}, the pools on the node that first writes to them", advice)
