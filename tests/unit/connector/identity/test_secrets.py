@@ -58,6 +58,8 @@ def of_a_later_release(config, monkeypatch, name, value):
 @pytest.mark.skipif(release_text() not in NAMESPACES, reason="0.7.1 has refused this vLLM")
 def test_an_engine_keeps_its_namespace(model, monkeypatch):
     configs = [configure(model, additional_config=one) for one in ({}, PLUGIN)]
+    for one in configs:  # vLLM changes this on some processors.
+        one.cache_config.mamba_ssm_cache_dtype = "auto"
     for name in os.environ.keys() & vllm.envs.environment_variables.keys():
         monkeypatch.delenv(name)
     monkeypatch.setenv("VLLM_FLOAT32_MATMUL_PRECISION", "high")
