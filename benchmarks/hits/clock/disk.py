@@ -26,7 +26,6 @@ from benchmarks.hits.reports import Report
 from umbp.backends.cache import prefetch
 from umbp.backends.cache.disk import bounce, formats, health, probe, tier, writer
 from umbp.backends.cache.disk.read_rate import ReadRate
-from umbp.backends.cache.tiered import TieredManager
 from umbp.backends.host.pool import HostPool
 from umbp.connector.metadata import WorkerMetadata
 from umbp.errors import BackendError
@@ -110,10 +109,9 @@ class TimedDisk(Umbp):
             mock.patch.object(tier, "ReadRate", partial(ReadRate, lambda: self._reads.end_s)),
         ):
             super().open(engine)
-        manager: TieredManager = self.workers[0].worker_side._pool._manager
-        self._tier: Any = manager.tier
-        self._prefetcher = manager._prefetcher
-        self._writer: Any = self._tier._writer
+        manager = self.workers[0].worker_side._pool._manager
+        self._tier, self._prefetcher = manager.tier, manager._prefetcher
+        self._writer = manager.tier._writer
         self._writer.store._io = self._reads
         with self._on_writer_time():
             self._writer._open()
