@@ -14,6 +14,14 @@ H200, GH200, GB200, GB10, THOR = 0x2335, 0x2342, 0x2941, 0x2E12, 0x2B00
 USED_GIB, CACHED_GIB = 20, 100
 """On each node with CPUs."""
 
+BACKENDS = {
+    "memory": {},
+    "shared": {},
+    "embedded": {},
+    "distributed": {"master_address": "127.0.0.1:1", "trust_network": True},
+    "standalone": {"auto_start": True},
+}
+
 
 def use(host, monkeypatch):
     """Makes engines and servers of this process read the host."""

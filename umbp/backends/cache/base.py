@@ -9,7 +9,9 @@ A manager moves no bytes. It hands out offsets in the pool's memory, and its cal
 Between the two calls, the objects are pinned: nothing else gets their memory. No lock is held.
 """
 
-from collections.abc import Mapping, Sequence
+import itertools
+import operator
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Protocol
 
 import attrs
@@ -214,3 +216,13 @@ class Tier(Copies, Protocol):
 
     def close(self, timeout_s: float) -> bool:
         """Writes what is queued. Returns whether the tier has stopped using host memory."""
+
+
+def found_below(
+    keys: Sequence[bytes], in_host: list[bool], ask: Callable[[Sequence[bytes]], list[bool]]
+) -> list[int]:
+    """Returns the positions of the objects that only the lower tier has."""
+    if all(in_host):
+        return []
+    lacking = list(itertools.compress(itertools.count(), map(operator.not_, in_host)))
+    return list(itertools.compress(lacking, ask([keys[at] for at in lacking])))

@@ -7,6 +7,7 @@ from typing import Final
 
 _CLOSE_ON_EXEC: Final = 1  # MFD_CLOEXEC: a program that inherited the file would keep the memory.
 _POPULATE_WRITE: Final = 23  # Module mmap does not name it. It is equal on x86 and Arm.
+_STAT_BLOCK_BYTES: Final = 512
 
 
 def create_memory_file(name: str, flags: int = 0) -> int:
@@ -21,6 +22,11 @@ def create_memory_file(name: str, flags: int = 0) -> int:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
     return descriptor
+
+
+def allocated_bytes(file: int) -> int:
+    """Returns the size of the pages that a file has so far."""
+    return os.fstat(file).st_blocks * _STAT_BLOCK_BYTES
 
 
 def populate(address: int, size_bytes: int) -> bool:

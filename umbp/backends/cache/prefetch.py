@@ -22,7 +22,7 @@ from typing import Final
 import attrs
 
 from umbp.backends.base import Prefix, PrefixUse
-from umbp.backends.cache.base import Chain, Tier
+from umbp.backends.cache.base import Chain, Tier, found_below
 from umbp.backends.cache.manager import LocalManager
 from umbp.errors import BackendError
 from umbp.keys import GROUP_AND_RANK, split_prefix
@@ -86,8 +86,7 @@ class Prefetcher:
 
     def needs_tier(self, prefix: Prefix) -> bool:
         """Returns whether the tier has objects of a prefix that host memory lacks."""
-        lacks = map(operator.not_, self._host.lookup(prefix.keys))
-        return any(self._tier.has(list(itertools.compress(prefix.keys, lacks))))
+        return bool(found_below(prefix.keys, self._host.lookup(prefix.keys), self._tier.has))
 
     def note(self, prefix: Prefix) -> None:
         """Call this with each other refresh, before host memory gets it."""

@@ -2,16 +2,15 @@
 """A cache manager with a tier below host memory, such as a disk."""
 
 import itertools
-import operator
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import attrs
 
 from umbp.backends.base import FROM_DISK, PoolStats, Prefix, PrefixUse
-from umbp.backends.cache.base import NO_TICKET, CacheManager, Chain, Placement, Tier
+from umbp.backends.cache.base import NO_TICKET, CacheManager, Chain, Placement, Tier, found_below
 from umbp.backends.cache.manager import LocalManager, needed
 from umbp.backends.cache.policies.priority import HOLDS_MAX
 from umbp.backends.cache.prefetch import Prefetcher
@@ -24,16 +23,6 @@ class _Load:
     chains: Sequence[Chain]
     counter: str
     object_count: int
-
-
-def _found_below(
-    keys: Sequence[bytes], in_host: list[bool], ask: Callable[[Sequence[bytes]], list[bool]]
-) -> list[int]:
-    """Returns the positions of the objects that only the lower tier has."""
-    if all(in_host):
-        return []
-    lacking = list(itertools.compress(itertools.count(), map(operator.not_, in_host)))
-    return list(itertools.compress(lacking, ask([keys[at] for at in lacking])))
 
 
 class TieredManager(CacheManager):
@@ -65,7 +54,7 @@ class TieredManager(CacheManager):
             for at, key in itertools.compress(enumerate(keys), in_host):
                 if key in promoted:
                     tiers[at] = FROM_DISK
-        for at in _found_below(keys, in_host, self.tier.contains):
+        for at in found_below(keys, in_host, self.tier.contains):
             tiers[at] = FROM_DISK
         return bytes(tiers)
 
@@ -76,7 +65,7 @@ class TieredManager(CacheManager):
 
     def _in_any_tier(self, keys: Sequence[bytes], in_host: list[bool]) -> list[bool]:
         present = list(in_host)
-        for at in _found_below(keys, in_host, self.tier.contains):
+        for at in found_below(keys, in_host, self.tier.contains):
             present[at] = True
         return present
 

@@ -12,12 +12,11 @@ import os
 from collections.abc import Iterator
 from typing import Final
 
-from umbp.backends.cache.memory_file import can_populate, populate
+from umbp.backends.cache.memory_file import allocated_bytes, can_populate, populate
 from umbp.backends.host.prefault import THREADS, Prefault, advise
 from umbp.threads import DaemonExecutor
 
 _STEP_BYTES: Final = 1 << 30
-_STAT_BLOCK_BYTES: Final = 512
 
 
 def allocate(file: int, size_bytes: int) -> Iterator[int]:
@@ -34,7 +33,7 @@ def allocate(file: int, size_bytes: int) -> Iterator[int]:
                 _ = mapping[part.start : part.stop : mmap.PAGESIZE]
 
         touch(slice(0, 1))
-        gets_huge_pages = os.fstat(file).st_blocks * _STAT_BLOCK_BYTES > mmap.PAGESIZE
+        gets_huge_pages = allocated_bytes(file) > mmap.PAGESIZE
         prefault = Prefault(address, size_bytes, touch, is_stopped=bool)
         for begin in range(0, size_bytes, _STEP_BYTES):
             yield begin

@@ -8,7 +8,7 @@ import threading
 from contextlib import suppress
 from typing import Final
 
-from umbp.backends.cache.memory_file import populate
+from umbp.backends.cache.memory_file import allocated_bytes, populate
 from umbp.threads import Thread
 
 _CHUNK_BYTES: Final = 8 << 20
@@ -17,7 +17,6 @@ _CHUNK_BYTES: Final = 8 << 20
 _ALLOCATED_SHARE: Final = 0.99
 """A file with this share of its pages counts as allocated. The rest lies between its pools."""
 
-_STAT_BLOCK_BYTES: Final = 512
 _LOOK_S: Final = 0.25
 
 
@@ -52,8 +51,7 @@ class PoolMapping:
         self._is_closed.set()
 
     def _is_allocated(self) -> bool:
-        found = os.fstat(self._file)
-        return found.st_blocks * _STAT_BLOCK_BYTES >= _ALLOCATED_SHARE * found.st_size
+        return allocated_bytes(self._file) >= _ALLOCATED_SHARE * os.fstat(self._file).st_size
 
     def _populate(self) -> None:
         while self._awaits_ranks and not self._is_closed.wait(_LOOK_S):

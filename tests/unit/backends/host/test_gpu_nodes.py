@@ -30,13 +30,6 @@ from umbp.errors import ConfigError
 from umbp.values import parse_size
 
 SHARED = {"backend": "shared"}
-BACKENDS = {
-    "memory": {},
-    "shared": {},
-    "embedded": {},
-    "distributed": {"master_address": "127.0.0.1:1", "trust_network": True},
-    "standalone": {"auto_start": True},
-}
 PAGES = "hugepages/hugepages-2048kB"
 
 
@@ -44,15 +37,6 @@ PAGES = "hugepages/hugepages-2048kB"
 def host(tmp_path, monkeypatch):
     monkeypatch.setattr("umbp.backends.mori.options.MoriBackend.check_available", lambda: None)
     return use(healthy_host(tmp_path), monkeypatch)
-
-
-@pytest.fixture(params=BACKENDS)
-def pool(request, host):
-    """Returns the options for a pool of each backend."""
-    raw = {"backend": request.param, **BACKENDS[request.param]}
-    if request.param == "standalone":
-        raw["address"] = f"unix://{host.root}/run/a.grpc.sock"
-    return lambda size_gib: raw | {"capacity_bytes": size_gib * GIB}
 
 
 def gib(host):

@@ -4,7 +4,16 @@
 import pytest
 from doctor_findings import assert_found, found
 from fake_host import GIB, NO_GPU, healthy_host
-from numa_hosts import H200, add_gpu, add_nodes, check, set_container_limit, set_cpuset, use
+from numa_hosts import (
+    BACKENDS,
+    H200,
+    add_gpu,
+    add_nodes,
+    check,
+    set_container_limit,
+    set_cpuset,
+    use,
+)
 
 from umbp.backends.host import huge_file, huge_pages
 from umbp.backends.host.limits import memory_limits
@@ -14,13 +23,6 @@ from umbp.cli.main import main
 from umbp.doctor.host import Probed
 from umbp.errors import ConfigError
 
-BACKENDS = {
-    "memory": {},
-    "shared": {},
-    "embedded": {},
-    "distributed": {"master_address": "127.0.0.1:1", "trust_network": True},
-    "standalone": {"auto_start": True},
-}
 WITH_OWN_PAGES = pytest.mark.parametrize("pool", list(BACKENDS)[:4], indirect=True)
 HUGE = {"use_hugepages": True}
 REFUSAL = "the system refuses NUMA policies", "give the container the capability SYS_NICE"
@@ -34,15 +36,6 @@ def host(tmp_path, monkeypatch):
     host = use(healthy_host(tmp_path), monkeypatch)
     add_nodes(host, dict.fromkeys(range(4), 500))
     return host
-
-
-@pytest.fixture(params=BACKENDS)
-def pool(request, host):
-    """Returns the options for a pool of each backend."""
-    raw = {"backend": request.param, **BACKENDS[request.param]}
-    if request.param == "standalone":
-        raw["address"] = f"unix://{host.root}/run/a.grpc.sock"
-    return lambda size_gib: raw | {"capacity_bytes": size_gib * GIB}
 
 
 def set_policy(host, policy):

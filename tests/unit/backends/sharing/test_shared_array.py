@@ -11,10 +11,10 @@ from disk_rig import BLOCK, prompt
 from shared_rig import end
 from waiting import PATIENCE_S, until
 
-from umbp.backends.cache.memory_file import create_memory_file, populate
+from umbp.backends.cache.memory_file import can_populate, create_memory_file
 from umbp.backends.sharing.mapping import PoolMapping
 
-needs_populate = pytest.mark.skipif(not populate(0, 0), reason="needs Linux 5.14")
+needs_populate = pytest.mark.skipif(not can_populate(), reason="needs Linux 5.14")
 
 HELD_WRITES = """
 import os, time
