@@ -3,7 +3,7 @@
 
 from umbp.compat.imports import keep_old_modules
 
-__version__ = "0.14.0"
+__version__ = "0.15.0"
 
 __all__ = ["__version__"]
 
