@@ -31,7 +31,7 @@ def serve() -> Iterator[Serve]:
 
     def run(address: str, *arguments: str) -> "subprocess.Popen[str]":
         command = [sys.executable, "-m", "umbp.cli.main", "serve", "master", "--address", address]
-        command += ["--metrics-port", str(free_port()), *arguments]
+        command += arguments
         started.append(
             subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
         )
@@ -43,12 +43,27 @@ def serve() -> Iterator[Serve]:
         process.communicate()
 
 
+def test_it_opens_no_port_that_nobody_has_asked_for(serve):
+    address = MasterAddress("127.0.0.1", free_port())
+    line = next(line for line in serve(str(address)).stdout if "Ctrl-C ends it" in line)
+    process_id = int(re.search(r"process (\d+) lists .* no metrics", line)[1])
+    assert open_ports(process_id) == {(address.host, address.port)}
+
+
 def test_it_lists_objects_until_it_is_told_to_stop(
     serve: Serve, peer: PeerProcess, tmp_path: Path
 ) -> None:
     address = MasterAddress("127.0.0.1", free_port())
     log = tmp_path / "master.log"
-    process = serve(str(address), "--log-file", str(log), "--log-level", "info")
+    process = serve(
+        str(address),
+        "--log-file",
+        str(log),
+        "--log-level",
+        "info",
+        "--metrics-port",
+        str(free_port()),
+    )
     assert process.stdout is not None
     for line in process.stdout:
         if "Ctrl-C ends it" in line:

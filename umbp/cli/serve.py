@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 _Address = Annotated[
     str,
     typer.Option(
-        help="Where to listen: unix:///absolute/path.grpc.sock, in a directory that only this user"
+        help="Where to listen: unix:///absolute/path, in a directory that only this user"
         " can enter. Default: server.grpc.sock in umbp's temporary directory."
     ),
 ]
@@ -40,8 +40,7 @@ _ReadLease = Annotated[
     typer.Option(
         min=1,
         metavar="N",
-        help="How long a load protects its objects from eviction. Set option read_lease_ms of the"
-        " engines to the same.",
+        help="How long a load protects its objects from eviction.",
     ),
 ]
 _HighWatermark = Annotated[
@@ -65,7 +64,7 @@ _PageSize = Annotated[
     typer.Option(
         parser=parse_size,
         metavar="SIZE",
-        help="Page size of the pool. Objects take whole pages. Default: MORI's, 64KiB.",
+        help="How much KV a page of the pool holds. Objects take whole pages. Default: 64KiB.",
     ),
 ]
 _LogLevel = Annotated[
@@ -330,8 +329,9 @@ def master(
         ),
     ] = False,
     metrics_port: Annotated[
-        int, typer.Option(min=1, metavar="N", help="Port of the metrics, on every interface.")
-    ] = 9091,
+        int,
+        typer.Option(min=0, metavar="N", help="Port of the metrics, on every interface. 0: none."),
+    ] = 0,
     heartbeat_ttl_s: Annotated[
         int, typer.Option(min=1, metavar="N", help="Nodes report their objects twice in this time.")
     ] = 10,
@@ -377,8 +377,9 @@ def master(
             master.require_running,
         ),
         describe=lambda master: (
-            f"process {master.process_id} lists objects at {settings.address}, metrics at port "
-            f"{metrics_port}, log {'here' if log_file == '-' else log_file}"
+            f"process {master.process_id} lists objects at {settings.address}, "
+            f"{f'metrics at port {metrics_port}' if metrics_port else 'no metrics'}, "
+            f"log {'here' if log_file == '-' else log_file}"
         ),
     )
     return _status_of(run)

@@ -6,8 +6,9 @@ How umbp works around problems of MORI 1.2.4:
 * By default, a master may choose any node for a new object. Without RDMA, storing it on another
   node fails. So umbp sets ``UMBP_ROUTE_PUT_NODE_AFFINITY=local``. Then a node uses its own pool,
   unless the pool is full.
-* The master and its metrics port have no authentication, and the metrics port is open on every
-  interface. So umbp requires ``trust_network`` for an address that other hosts can reach.
+* The master has no authentication. So umbp requires ``trust_network`` for an address that other
+  hosts can reach.
+* By default, the master offers its metrics on every interface. umbp opens that port only if asked.
 """
 
 import errno
@@ -30,7 +31,6 @@ DEFAULT_EVICTION_INTERVAL_S: Final = 1
 """Time between the master's checks for full pools, which refuse stores until then. MORI's own
 default is 5 s."""
 
-DEFAULT_METRICS_PORT: Final = 9091
 _BINARY: Final = "umbp_master"
 
 
@@ -40,7 +40,7 @@ class MasterSettings:
 
     Attributes:
         trust_network: Whether to allow an address that other hosts can reach.
-        metrics_port: Port on which the master serves its metrics, on every interface.
+        metrics_port: Port on which the master serves its metrics, on every interface. 0: none.
         heartbeat_ttl_s: Nodes send two heartbeats in this time.
         missed_heartbeats: Silent nodes count as dead after ``heartbeat_ttl_s * missed_heartbeats``.
         eviction_interval_s: Time between two checks for full pools.
@@ -48,7 +48,7 @@ class MasterSettings:
 
     address: MasterAddress
     trust_network: bool = False
-    metrics_port: int = DEFAULT_METRICS_PORT
+    metrics_port: int = 0
     heartbeat_ttl_s: int = DEFAULT_HEARTBEAT_TTL_S
     missed_heartbeats: int = DEFAULT_MISSED_HEARTBEATS
     eviction_interval_s: int = DEFAULT_EVICTION_INTERVAL_S
@@ -71,7 +71,8 @@ def check_master_settings(settings: MasterSettings) -> None:
     require_trust(settings)
     address = settings.address
     _require_free(address.host, address.port, "address", "choose another by --address")
-    _require_free("", settings.metrics_port, "metrics port", "choose another by --metrics-port")
+    if settings.metrics_port:
+        _require_free("", settings.metrics_port, "metrics port", "choose another by --metrics-port")
 
 
 def master_environment(
