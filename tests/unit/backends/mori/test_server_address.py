@@ -42,12 +42,12 @@ def test_no_address_is_the_user_s_default() -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("tcp://127.0.0.1:50051", "expected unix:///absolute/path.grpc.sock"),
-        ("127.0.0.1:50051", "expected unix:///absolute/path.grpc.sock"),
-        ("/run/a.grpc.sock", "expected unix:///absolute/path.grpc.sock"),
-        ("unix://relative.grpc.sock", "expected unix:///absolute/path.grpc.sock"),
-        ("unix:///run/a.sock", "expected a name that ends in .grpc.sock"),
-        ("unix:///run/.grpc.sock", "expected a name that ends in .grpc.sock"),
+        ("tcp://127.0.0.1:50051", "expected unix:///absolute/path"),
+        ("127.0.0.1:50051", "expected unix:///absolute/path"),
+        ("/run/a.grpc.sock", "expected unix:///absolute/path"),
+        ("unix://relative.grpc.sock", "expected unix:///absolute/path"),
+        ("unix:///run/..", "expected unix:///absolute/path"),
+        (f"unix:///{'x' * 93}", "1 bytes longer than"),
         (f"unix:///{'x' * 91}.grpc.sock", "1 bytes longer than"),
     ],
 )
@@ -55,6 +55,15 @@ def test_other_addresses_are_refused_in_one_line(text: str, words: str) -> None:
     with pytest.raises(ConfigError, match=words) as raised:
         parse_address(text)
     assert f"option address is {text!r}" in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("name", "second"),
+    [("a.grpc.sock", "a.fd.sock"), ("pool.sock", "pool.sock.fd.sock"), ("a", "a.fd.sock")],
+)
+def test_a_socket_may_have_any_name(name, second):
+    files = parse_address(f"unix:///run/{name}").socket_files
+    assert [str(file) for file in files] == [f"/run/{name}", f"/run/{second}"]
 
 
 def test_the_longest_path_can_be_spelled_in_every_way() -> None:

@@ -21,7 +21,8 @@ from umbp.errors import BackendUnavailable, ConfigError
 from umbp.utils.shell import shell_word
 
 SUFFIX: Final = ".grpc.sock"
-"""End of the socket's name. MORI also creates a second socket, whose name ends in ``.fd.sock``."""
+"""Usual end of the socket's name. The name of MORI's second socket has ``.fd.sock`` in its place,
+or after a name that ends otherwise."""
 
 _SPELLINGS: Final = 4
 
@@ -43,7 +44,7 @@ class ServerAddress(UnixAddress):
         return f"{SCHEME}{directory}{'/.' * (number % _SPELLINGS)}/{self.path.name}"
 
     def beside(self, suffix: str) -> Path:
-        """Returns the socket's path with this suffix instead of ``.grpc.sock``."""
+        """Returns the socket's path with this suffix at its end, and without ``.grpc.sock``."""
         return self.path.with_name(self.path.name.removesuffix(SUFFIX) + suffix)
 
     @property
@@ -80,21 +81,19 @@ def parse_address(text: str) -> ServerAddress:
     if not text:
         return ServerAddress(private_directory_of(tempfile.gettempdir()) / f"server{SUFFIX}")
     path = Path(text.removeprefix(SCHEME))
-    if not text.startswith(SCHEME) or not path.is_absolute():
+    if not (text.startswith(SCHEME) and path.is_absolute() and os.path.abspath(path).strip("/")):
         raise ConfigError(
-            f"option address is {text!r}, expected unix:///absolute/path{SUFFIX}: a standalone "
+            f"option address is {text!r}, expected unix:///absolute/path: a standalone "
             "server serves its own host, over a Unix socket"
         )
-    path = Path(os.path.abspath(path))
-    length = len(os.fsencode(path)) + 2 * (_SPELLINGS - 1)
-    if not path.name.endswith(SUFFIX) or path.name == SUFFIX:
-        raise ConfigError(f"option address is {text!r}, expected a name that ends in {SUFFIX}")
+    address = ServerAddress(Path(os.path.abspath(path)))
+    length = max(len(os.fsencode(file)) for file in address.socket_files) + 2 * (_SPELLINGS - 1)
     if length > PATH_BYTES_MAX:
         raise ConfigError(
             f"option address is {text!r}, {length - PATH_BYTES_MAX} bytes longer than a Unix "
             "socket's path may be; choose a shorter one"
         )
-    return ServerAddress(path)
+    return address
 
 
 def how_to_start(address: ServerAddress) -> str:
