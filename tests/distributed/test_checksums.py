@@ -66,7 +66,6 @@ def _set_variables(variables):
     os.environ.update(variables)
 
 
-@pytest.mark.parametrize("device_staging", [False, True])
 @pytest.mark.parametrize(
     ("change", "wrong"),
     [
@@ -77,8 +76,8 @@ def _set_variables(variables):
     ],
     ids=["first byte", "last byte", "checksum", "swapped"],
 )
-def test_a_changed_object_fails_and_is_replaced(node, peer, device_staging, change, wrong):
-    node(device_staging=device_staging)
+def test_a_changed_object_fails_and_is_replaced(node, peer, change, wrong):
+    node()
     content = peer.run(peer_calls.fill, SEEDS)
     peer.run(peer_calls.store, NAMES)
     peer.run(damage, NAMES, *change)
@@ -118,9 +117,8 @@ def store_while_appending(names):
     return peer_calls.store(names)
 
 
-@pytest.mark.parametrize("device_staging", [False, True])
-def test_a_block_that_changes_during_its_store_still_matches(node, peer, device_staging):
-    node(device_staging=device_staging)
+def test_a_block_that_changes_during_its_store_still_matches(node, peer):
+    node()
     content = peer.run(peer_calls.fill, SEEDS)
     assert peer.run(store_while_appending, NAMES).outcome is DONE
     assert count_loads(peer, NAMES, content) == (len(NAMES), 0)

@@ -21,7 +21,6 @@ from umbp.options import format_size
 DONE = TransferOutcome.DONE
 FAILED = TransferOutcome.FAILED
 NOT_ATTEMPTED = TransferOutcome.NOT_ATTEMPTED
-STALLED = TransferOutcome.STALLED
 
 AT_ONCE_S = 10.0
 """Far less than a call on a stopped master takes in these tests, which is for ever."""
@@ -120,7 +119,7 @@ def test_a_closed_node_s_objects_are_gone_at_once(
     assert second.run(peer_calls.look_up, A) == [False]
 
 
-def test_a_stopped_master_stalls_one_store_and_loads_go_on(
+def test_a_stopped_master_fails_one_store_and_loads_go_on(
     peer: PeerProcess, master: Master
 ) -> None:
     peer.run(node_calls.open_pool, master.options, transfer_timeout_ms=200)
@@ -130,7 +129,7 @@ def test_a_stopped_master_stalls_one_store_and_loads_go_on(
     running = peer.run(peer_calls.begin, "store", B)
     waiting = peer.run(peer_calls.begin, "store", {"c": 2})
     first = {result.job_id: result for result in peer.run(peer_calls.results, 2)}
-    assert first[running].outcome is STALLED
+    assert first[running].outcome is FAILED
     assert first[waiting].outcome is NOT_ATTEMPTED
     late = peer.run(peer_calls.store, {"d": 2})
     assert (late.outcome, late.reason) == (NOT_ATTEMPTED, "another transfer has stalled")
@@ -138,9 +137,6 @@ def test_a_stopped_master_stalls_one_store_and_loads_go_on(
     assert peer.run(peer_calls.read, 4) == content[0]
 
     master.go_on()
-    (final,) = peer.run(peer_calls.results, 1)
-    assert final.job_id == running
-    assert final.outcome in (DONE, FAILED)
     peer.run(peer_calls.until_done, "store", {"c": 2})
 
 
@@ -150,7 +146,7 @@ def test_a_process_ends_while_the_master_is_stopped(peer: PeerProcess, master: M
     peer.run(node_calls.open_lookup, master.options, timeout_ms=100)
     master.stop()
     peer.run(peer_calls.begin, "store", A)
-    assert peer.run(peer_calls.results, 1)[0].outcome is STALLED
+    assert peer.run(peer_calls.results, 1)[0].outcome is FAILED
     assert peer.run(peer_calls.look_up, A) == "the master does not answer"
     assert peer.run(peer_calls.close_pool, 30.0) < AT_ONCE_S
     assert peer.run(peer_calls.close_lookup) < AT_ONCE_S

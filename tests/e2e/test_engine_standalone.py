@@ -99,7 +99,7 @@ def test_what_one_engine_stores_another_restores(
 def test_a_hybrid_model_s_state_is_shared_too(
     engines: Engines, address: ServerAddress, pair: tuple[EngineProcess, EngineProcess]
 ) -> None:
-    chosen = settings(address, QWEN.name, device_staging=False)
+    chosen = settings(address, QWEN.name)
     chosen = attrs.evolve(chosen, arguments=QWEN.arguments)
     first, second = start(engines, chosen), start(engines, chosen)
     tokens = prompt(769, seed=904)

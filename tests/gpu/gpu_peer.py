@@ -3,12 +3,14 @@
 
 from collections.abc import Sequence
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import torch
 from device_kv import PATIENCE_S, DeviceKV, Shape, keys, make_kv, run, site
 
 from umbp.backends.base import SchedulerSite, TransferPart
+from umbp.backends.mori import bounced
 from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.backends.standalone import StandaloneBackend
 
@@ -56,6 +58,43 @@ def load(seed: int, count: int, blocks: Sequence[int]) -> tuple[str, bool]:
         for index, block in enumerate(blocks)
     )
     return str(outcome.value), is_right
+
+
+def store_damaged(seed: int, damage: Any) -> None:
+    """Stores the first three blocks of group 0, which change after they have their checksums."""
+    put = bounced._Chunk.put
+
+    def damaged_put(chunk: Any, slot: Any) -> None:
+        parts = chunk.with_checksums(slot)
+        objects = torch.cat(parts, dim=1).cpu()
+        damage(objects.numpy())
+        for part, changed in zip(parts, objects.split(parts[0].shape[1], dim=1), strict=True):
+            part.copy_(changed)
+        _synchronize()
+        put(chunk, slot)
+
+    for block in range(3):
+        _STATE["kv"].fill(0, block, _seed_of(seed, 0, block))
+    _synchronize()
+    with mock.patch.object(bounced._Chunk, "put", damaged_put):
+        result = run(_STATE["pool"], "store", [TransferPart(0, _keys(seed, 0, 3), [0, 1, 2])])
+    assert not result.failed_keys, result.reason
+
+
+def load_damaged(seed: int) -> tuple[str, int, bool]:
+    """Returns the outcome, the wrong objects, and whether only the right ones have arrived."""
+    kv, pool = _STATE["kv"], _STATE["pool"]
+    kv.wipe()
+    _synchronize()
+    before, asked = pool.stats().checksum_failures, _keys(seed, 0, 3)
+    result = run(pool, "load", [TransferPart(0, asked, [0, 1, 2])])
+    is_right = all(
+        kv.read(0, at) == _content(kv, 0, _seed_of(seed, 0, at))
+        if key not in result.failed_keys
+        else not any(kv.read(0, at))
+        for at, key in enumerate(asked)
+    )
+    return str(result.outcome.value), pool.stats().checksum_failures - before, is_right
 
 
 def contains(seed: int, count: int) -> list[bool]:

@@ -12,6 +12,7 @@ from typing import Any
 import gpu_peer
 import pytest
 import torch
+from damaged_objects import DAMAGES, swapped
 from device_kv import PATIENCE_S, Shape
 
 from umbp.backends.mori.library import MoriLibrary
@@ -62,6 +63,22 @@ def start_peer() -> Iterator[Callable[[], Call]]:
         executor.shutdown()
 
 
+@pytest.fixture(scope="module")
+def peer(options):
+    """One process with a pool, whose bounce buffers on the GPU the server has mapped."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as executor:
+
+        def call(function, *arguments):
+            return executor.submit(function, *arguments).result(PATIENCE_S)
+
+        shared = call(
+            gpu_peer.open_pool, options, f"cuda:{torch.cuda.current_device()}", Shape.PER_LAYER
+        )
+        assert shared == (128 << 20, 320 << 20)
+        yield call
+        call(gpu_peer.close)
+
+
 @pytest.mark.parametrize("shape", [Shape.PER_LAYER, Shape.GROUPS], ids=lambda shape: shape.name)
 @pytest.mark.parametrize("device_staging", [None, False])
 def test_what_one_process_stores_another_loads_and_back(
@@ -75,8 +92,7 @@ def test_what_one_process_stores_another_loads_and_back(
     device = f"cuda:{torch.cuda.current_device()}"
     for peer in (first, second):
         shared = peer(gpu_peer.open_pool, chosen, device, shape)
-        if device_staging is None:
-            assert shared == (128 << 20, 320 << 20)
+        assert shared == (128 << 20, 320 << 20)
     peer_seed = 10 * list(Shape).index(shape) + (device_staging is None)
     seeds = 100 + peer_seed, 200 + peer_seed
     blocks = list(range(COUNT, 0, -1))
@@ -89,6 +105,17 @@ def test_what_one_process_stores_another_loads_and_back(
     # What a process has stored stays when it ends.
     assert second(gpu_peer.load, seeds[0], COUNT, blocks) == ("done", True)
     second(gpu_peer.close)
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_the_gpu_notices_damage_to_what_the_server_has_copied(peer, damage):
+    seed = 300 + DAMAGES.index(damage)
+    blocks = list(range(COUNT, 0, -1))
+    assert peer(gpu_peer.store, seed, COUNT) == "done"
+    assert peer(gpu_peer.load, seed, COUNT, blocks) == ("done", True)
+    peer(gpu_peer.store_damaged, seed + 100, damage)
+    changed = 2 if damage is swapped else 1
+    assert peer(gpu_peer.load_damaged, seed + 100) == ("failed", changed, True)
 
 
 def test_the_scheduler_side_connects_without_memory(

@@ -7,21 +7,14 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-import torch
-from peer_calls import NAMESPACE, keep_lookup, keep_pool, keys, kv, pool, site
+import attrs
+from peer_calls import BLOCKS, GROUP, NAMESPACE, STATE, keep_lookup, keep_pool, kv, pool, site
 from peer_process import PATIENCE_S
-from peers import Server
+from peers import SERVER_GPU, Server
 
-from umbp.backends import standalone
-from umbp.backends.base import (
-    KVMemory,
-    MemoryRegion,
-    ObjectLayout,
-    SchedulerSite,
-)
-from umbp.backends.mori.client import shared_names
+from umbp.backends.base import SchedulerSite
 from umbp.backends.mori.lookup import MoriLookup
+from umbp.backends.mori.server import facts
 from umbp.backends.mori.server import process as mori_server
 from umbp.backends.mori.server.link import PREPARE_INTERVAL_S
 from umbp.backends.mori.server.options import StandaloneOptions
@@ -29,6 +22,7 @@ from umbp.backends.standalone import StandaloneBackend, StandalonePool
 from umbp.errors import BackendUnavailable
 from umbp.testing.conformance import CHECKS, Harness, PoolCase
 from umbp.testing.conformance_room import check_eviction_under_load
+from umbp.testing.kv_memory import KVShape, make_kv_memory
 
 
 def mori_problem() -> str | None:
@@ -71,37 +65,17 @@ def lose_registrations() -> None:
     pool()._link._prepared_s -= PREPARE_INTERVAL_S
 
 
-def slow_get(names: Mapping[str, int], takes_s: float) -> tuple[int, ...]:
-    """Loads with a server that takes its time, and returns which objects failed."""
-    client = pool()._link.client().client
-    native = client._native
-
-    class Slow:
-        def batch_get_ranges_into_ptr(self, *arguments: Any) -> Any:
-            time.sleep(takes_s)
-            return native.batch_get_ranges_into_ptr(*arguments)
-
-    client._native = Slow()
-    try:
-        blocks = np.array(list(names.values()), dtype=np.int64)
-        moved = client.load(shared_names(keys(names)), pool()._columns[0], blocks)
-    finally:
-        client._native = native
-    return moved.failed
+def open_on_gpu(options, index=0, bus_ids=(SERVER_GPU,)):
+    """Opens a pool whose memory passes for that of a GPU. The process sees the GPUs ``bus_ids``."""
+    facts.hip_bus_ids = lambda: bus_ids
+    STATE["kv"] = make_kv_memory(KVShape.LBH, [GROUP], block_count=BLOCKS)
+    STATE["pool"] = StandaloneBackend.open_worker(StandaloneOptions(**options), site())
+    regions = tuple(attrs.evolve(region, device_index=index) for region in kv().memory.regions)
+    pool().register(attrs.evolve(kv().memory, regions=regions))
 
 
-def opening_error_of_small_memory(options: Mapping[str, Any]) -> tuple[str, str, float]:
-    """Returns how registering memory from the C library's heap fails."""
-    begun_s = time.monotonic()
-    tensor = torch.zeros(4096, dtype=torch.int8)
-    region = MemoryRegion(tensor, tensor.data_ptr(), 4096, "cpu", None)
-    layout = ObjectLayout(0, 1, [region.address], [4096], [4096])
-    opened = StandaloneBackend.open_worker(StandaloneOptions(**options), site())
-    try:
-        opened.register(KVMemory((region,), (layout,)))
-    except Exception as error:
-        return type(error).__name__, str(error), time.monotonic() - begun_s
-    raise AssertionError("the memory was registered")
+def checksum_failures():
+    return pool().stats().checksum_failures
 
 
 def break_servers() -> None:
@@ -128,10 +102,9 @@ def conform(check: Callable[..., None], folder: str) -> None:
     """Runs a check of the conformance suite. Each pool of a rank 0 gets a server of its own."""
     servers: list[Server] = []
     # What is leased cannot be evicted, and a tiny pool would soon have nothing else. So the lease
-    # is one that any load outlives, and the client is not told: in these checks nothing evicts
-    # while a load runs, but for the one where that is the point.
-    lease_ms, told_ms = (500, 500) if check is check_eviction_under_load else (1, 60_000)
-    standalone.server_read_lease_ms = lambda _: None
+    # is one that any load outlives. In these checks nothing evicts while a load runs, but for the
+    # one where that is the point.
+    lease_ms = 500 if check is check_eviction_under_load else 1
 
     def open_pool(case: PoolCase) -> StandalonePool:
         if case.site.rank == 0:
@@ -147,7 +120,6 @@ def conform(check: Callable[..., None], folder: str) -> None:
         options = StandaloneOptions(
             queue_limit=case.queue_limit,
             transfer_threads=case.transfer_threads,
-            read_lease_ms=told_ms,
             **servers[-1].options,
         )
         return StandaloneBackend.open_worker(options, case.site)

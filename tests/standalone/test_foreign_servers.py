@@ -27,14 +27,20 @@ MIB, GIB = 1 << 20, 1 << 30
 USUAL = {
     "DRAM_PREFAULT": 0,
     "DRAM_READ_LEASE_MS": 500,
+    "EMBEDDED_DRAM_PAGE_SIZE": 65600,
     "SSD_ENABLED": 0,
     "STANDALONE_METRICS_PORT": 0,
 }
 
 
 @pytest.fixture
-def address(folder):
-    return parse_address(f"unix://{folder}/0/s.grpc.sock")
+def name():
+    return "s.grpc.sock"
+
+
+@pytest.fixture
+def address(folder, name):
+    return parse_address(f"unix://{folder}/0/{name}")
 
 
 @pytest.fixture
@@ -123,6 +129,14 @@ def test_refreshes_keep_the_end_of_a_prompt_of_several_gib(by_hand, address, pee
     peer.run(peer_calls.store, new)
     until(lambda: len(peer.run(peer_calls.held, older)) < 16)
     assert peer.run(peer_calls.held, used) == list(used)
+
+
+@pytest.mark.parametrize("name", ["pool.sock", "pool"])
+def test_a_socket_with_any_name_works(by_hand, address, peer):
+    by_hand(DRAM_CAPACITY=48 * MIB)
+    peer.run(open_pool, {"address": str(address)})
+    assert all(file.is_socket() for file in address.socket_files)
+    assert peer.run(sizes_and_warnings) == ({48 * MIB}, [])
 
 
 def test_a_server_without_a_size_has_moris_default(by_hand, address):

@@ -18,11 +18,11 @@ CLONE_NEWPID = 0x20000000
 PR_SET_PDEATHSIG = 1
 
 
-def test_without_staging_the_server_maps_only_the_kv_of_the_running_worker(start_peer, server):
+def test_the_server_maps_only_the_buffers_of_the_running_worker(start_peer, server):
     earlier, content = set(), None
     for number in range(4):
         peer = start_peer()
-        peer.run(peer_pool.open_pool, server.options | {"device_staging": False})
+        peer.run(peer_pool.open_pool, server.options)
         mapped = set(shared_memory(server.process.process_id))
         assert mapped
         assert not mapped & earlier

@@ -9,13 +9,13 @@ import peer_pool
 import pytest
 from peer_calls import OBJECT_BYTES
 from peers import PATIENCE_S, Peer, Server
+from waiting import until
 
 from umbp.backends.base import TransferOutcome
 
 DONE = TransferOutcome.DONE
 FAILED = TransferOutcome.FAILED
 NOT_ATTEMPTED = TransferOutcome.NOT_ATTEMPTED
-STALLED = TransferOutcome.STALLED
 
 AT_ONCE_S = 10.0
 """Far less than a call on a stopped server takes in these tests, which is for ever."""
@@ -25,42 +25,46 @@ B = {"b": 1}
 
 
 @pytest.mark.parametrize("kind", ["store", "load"])
-def test_a_stopped_server_stalls_one_job_and_refuses_the_others(
+def test_a_stopped_server_fails_one_job_and_refuses_the_others(
     kind: str, peer: Peer, server: Server
 ) -> None:
     peer.run(peer_pool.open_pool, server.options, transfer_timeout_ms=200)
-    content = peer.run(peer_calls.fill, {0: 1, 1: 2})
-    assert peer.run(peer_calls.store, A).outcome is DONE
+    peer.run(peer_calls.until_done, "store", A)
     server.stop()
     names = {"a": 1} if kind == "load" else B
     running = peer.run(peer_calls.begin, kind, names)
     waiting = peer.run(peer_calls.begin, kind, {"c": 2})
     first = {result.job_id: result for result in peer.run(peer_calls.results, 2)}
-    assert first[running].outcome is STALLED
+    assert first[running].outcome is FAILED
     assert first[waiting].outcome is NOT_ATTEMPTED
     for late_kind in ("load", "store"):
         late = peer.run(peer_calls.move, late_kind, {"a": 3})
         assert (late.outcome, late.reason) == (NOT_ATTEMPTED, "another transfer has stalled")
     assert peer.run(peer_calls.close_pool, 30.0) < AT_ONCE_S
 
-    server.go_on()
-    (final,) = peer.run(peer_calls.results, 1)
-    assert final.job_id == running
-    assert final.outcome in (DONE, FAILED)
-    assert peer.run(peer_calls.read, 0) == content[0]
+
+def is_stalled():
+    return peer_calls.pool()._runner.is_stalled
 
 
-def test_after_a_stop_the_pool_goes_on(peer: Peer, server: Server) -> None:
-    peer.run(peer_pool.open_pool, server.options, transfer_timeout_ms=100)
+@pytest.mark.parametrize("device_staging", [None, False])
+@pytest.mark.parametrize("kind", ["store", "load"])
+def test_a_job_that_has_hung_leaves_its_blocks_alone_and_the_pool_goes_on(
+    peer, server, kind, device_staging
+):
+    options = server.options | {"device_staging": device_staging}
+    peer.run(peer_pool.open_pool, options, transfer_timeout_ms=1000)
     content = peer.run(peer_calls.fill, {0: 1})
+    if kind == "load":
+        peer.run(peer_calls.until_done, "store", A)
     server.stop()
-    peer.run(peer_calls.begin, "store", A)
-    assert peer.run(peer_calls.results, 1)[0].outcome is STALLED
+    failed = peer.run(peer_calls.move, kind, A)
+    assert (failed.outcome, "has hung" in failed.reason) == (FAILED, True)
+    reused = peer.run(peer_calls.fill, {0: 2})
     server.go_on()
-    assert peer.run(peer_calls.results, 1)[0].outcome is DONE
-    peer.run(peer_calls.wipe)
-    peer.run(peer_calls.until_done, "load", {"a": 5})
-    assert peer.run(peer_calls.read, 5) == content[0]
+    until(lambda: not peer.run(is_stalled))
+    assert peer.run(peer_calls.load, {"a": 5}).outcome is DONE
+    assert [peer.run(peer_calls.read, block) for block in (0, 5)] == [reused[0], content[0]]
 
 
 def test_a_killed_server_fails_what_runs_and_nothing_is_attempted_after_it(
@@ -119,22 +123,16 @@ def test_a_server_that_forgot_the_memory_gets_it_again(peer: Peer, server: Serve
     assert peer.run(peer_calls.store, A).outcome is DONE
 
 
-def test_a_get_that_outlives_the_read_lease_has_failed(peer: Peer, server: Server) -> None:
-    options = {**server.options, "read_lease_ms": 300, "device_staging": False}
-    peer.run(peer_pool.open_pool, options)
-    peer.run(peer_calls.fill, {0: 1})
+def test_a_get_that_outlives_the_read_lease_still_counts(peer: Peer, server: Server) -> None:
+    peer.run(peer_pool.open_pool, server.options)
+    content = peer.run(peer_calls.fill, {0: 1})
     assert peer.run(peer_calls.store, A).outcome is DONE
-    assert peer.run(peer_calls.load, {"a": 1}).outcome is DONE
     server.stop()
     peer.run(peer_calls.begin, "load", {"a": 2})
     time.sleep(0.6)
     server.go_on()
-    (result,) = peer.run(peer_calls.results, 1)
-    # The second attempt, on a server that goes on, is as good as any.
-    assert result.outcome in (FAILED, DONE)
-    answers = peer.run(peer_pool.slow_get, A, 0.4)
-    assert answers == (0,)
-    assert peer.run(peer_pool.slow_get, A, 0.0) == ()
+    assert peer.run(peer_calls.results, 1)[0].outcome is DONE
+    assert peer.run(peer_calls.read, 2) == content[0]
 
 
 def test_a_silent_server_costs_one_lookup_and_then_none(peer: Peer, server: Server) -> None:
@@ -168,7 +166,7 @@ def test_a_process_ends_while_the_server_is_stopped(peer: Peer, server: Server) 
     peer.run(peer_pool.open_lookup, server.options, timeout_ms=100)
     server.stop()
     peer.run(peer_calls.begin, "store", A)
-    assert peer.run(peer_calls.results, 1)[0].outcome is STALLED
+    assert peer.run(peer_calls.results, 1)[0].outcome is FAILED
     assert isinstance(peer.run(peer_calls.look_up, A), str)
     assert peer.run(peer_calls.close_pool, 30.0) < AT_ONCE_S
     assert peer.run(peer_calls.close_lookup) < AT_ONCE_S
@@ -199,21 +197,6 @@ def test_an_engine_does_not_start_on_a_stopped_server(peer: Peer, server: Server
     assert (kind, elapsed_s < AT_ONCE_S) == ("BackendUnavailable", True)
     assert str(server.address) in message
     assert "\n" not in message
-
-
-def test_a_read_lease_longer_than_the_server_s_is_refused(peer: Peer, server: Server) -> None:
-    kind, message, _ = peer.run(peer_pool.opening_error, {**server.options, "read_lease_ms": 501})
-    assert kind == "ConfigError"
-    assert "option read_lease_ms is 501, but the server" in message
-    assert "was started with 500" in message
-
-
-def test_memory_of_the_heap_is_refused(peer: Peer, server: Server) -> None:
-    kind, message, _ = peer.run(
-        peer_pool.opening_error_of_small_memory, server.options | {"device_staging": False}
-    )
-    assert kind == "BackendError"
-    assert message.startswith("4 KiB of cpu memory at 0x")
 
 
 def test_two_processes_share_objects_and_one_may_die(

@@ -15,6 +15,7 @@ from typing import Any
 import peer_calls
 import peer_pool
 import pytest
+from core_dumps import dumped_ranges
 from lookup_ranks import wait_until
 from mapped_memory import shared_memory
 from peers import PATIENCE_S, SHARING, Peer, Server
@@ -89,10 +90,11 @@ def test_umbp_serve_serves_until_it_is_told_to_stop(
     assert address.path.parent.stat().st_mode & 0o777 == 0o700
     assert address.beside(".log").stat().st_size > 0
 
-    options = {"address": str(address), "read_lease_ms": 7000, "device_staging": False}
+    options = {"address": str(address)}
     peer.run(peer_pool.open_pool, options)
     assert peer.run(peer_calls.store, {"a": 0}).outcome is DONE
     assert shared_memory(server_id)
+    assert not dumped_ranges(server_id)
     assert ServerFacts.read(address).socket_ns == address.path.stat().st_mtime_ns
     peer.run(peer_pool.open_lookup, options)
     assert not any(map(open_ports, (process.pid, server_id, peer.process_id)))
@@ -187,6 +189,7 @@ def test_the_first_engine_starts_the_server_and_it_outlives_all(
     assert b"UMBP_DRAM_READ_LEASE_MS=2000" in environment
     assert ServerFacts.read(address).socket_ns == address.path.stat().st_mtime_ns
     assert not open_ports(server_id)
+    assert not dumped_ranges(server_id)
     engines[0].run(peer_calls.fill, {0: 1})
     assert engines[0].run(peer_calls.store, {"a": 0}).outcome is DONE
     engines[0].end()

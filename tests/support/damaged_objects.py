@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Changes objects in the real pool of a node, in the process that has this pool."""
+"""Kinds of damage to objects, and how to apply one in the process that has a node's real pool."""
 
 import contextlib
 
@@ -7,8 +7,8 @@ import numpy as np
 from waiting import until
 
 from umbp.backends.base import ObjectLayout
+from umbp.backends.mori.checksums import CHECKSUM_BYTES
 from umbp.backends.mori.columns import GroupColumns
-from umbp.backends.mori.master.checksums import CHECKSUM_BYTES
 from umbp.backends.mori.rpc import RpcChannel
 
 SHORT_LEASE = {"UMBP_DRAM_READ_LEASE_MS": "200"}
@@ -21,6 +21,42 @@ def one_bit(objects, at=1000):
 
 def swapped(objects):
     objects[[0, 1]] = objects[[1, 0]]
+
+
+def all_zero(objects):
+    objects[0] = 0
+
+
+def zero_page(objects):
+    objects[0, 4096:8192] = 0
+
+
+def swapped_pages(objects):
+    objects[0, :8192] = np.roll(objects[0, :8192], 4096)
+
+
+def swapped_words(objects):
+    objects[0, :16] = np.roll(objects[0, :16], 8)
+
+
+def foreign_page(objects):
+    objects[0, :4096] = objects[1, :4096]
+
+
+def two_top_bits(objects):
+    """A plain sum of words would not change."""
+    objects[0, [7, 15]] ^= 0x80
+
+
+def last_bit(objects):
+    objects[0, -CHECKSUM_BYTES - 1] ^= 1
+
+
+DAMAGES = (
+    *(one_bit, swapped, all_zero, zero_page, swapped_pages, swapped_words, foreign_page),
+    *(two_top_bits, last_bit),
+)
+"""Each changes the first object of uint8[objects, bytes], and none beyond the second."""
 
 
 def rewrite(pool, keys, change, *arguments):

@@ -248,6 +248,7 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
     copies = f"{both} test_memory_backend_gpu.py test_arrivals_gpu.py test_pinning_gpu.py"
     shared_copies, page_locks = "test_shared_backend_gpu.py", "test_page_locks_gpu.py"
     of_mori = f"{both} test_embedded_backend_gpu.py test_standalone_gpu.py test_distributed_gpu.py"
+    of_mori += " test_word_sums_gpu.py"
     families = "memory and (qwen4exp or gpt-oss or kimi-k3)"
     # vLLM's defaults take 92 % of the GPU. The model is a file, and the pool has 32 GiB.
     no_readme = machine.shortage(max(28 * GIB, 0.92 * machine.gpu_total_bytes), 48 * GIB, 17 * GIB)

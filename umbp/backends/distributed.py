@@ -7,13 +7,13 @@ asks the master through a client of its own (``umbp.backends.mori.lookup``).
 
 umbp handles these faults:
 
-* If the master hangs, stores do not return. ``poll`` reports the first store as stalled, the blocks
-  of this store stay pinned, and no other store starts. Loads run on other threads. They continue,
-  because a node can load its own objects without the master.
+* If the master hangs, stores do not return. The first fails after its timeout, which frees its
+  blocks, and no other store starts until it returns. Loads run on other threads. They continue,
+  because a node can load its own objects without the master. A load that hangs fails, too.
 * If the master dies, umbp attempts no stores. Loads continue. The nodes tell a new master which
   objects they hold.
 * After a stall, MORI may return wrong bytes. The load then fails its checksum
-  (``master.checksums``), and umbp removes the object (``master.wrong_copies``).
+  (``mori.checksums``), and umbp removes the object (``master.wrong_copies``).
 * If the master has forgotten a running node, the node lists its objects again (``master.listing``).
 * If an RDMA connection breaks, a second client takes over (``master.detour``). The pool stays.
 """
@@ -42,7 +42,6 @@ from umbp.backends.mori.client import MoriClient
 from umbp.backends.mori.columns import GroupColumns
 from umbp.backends.mori.library import MoriLibrary, load_mori
 from umbp.backends.mori.lookup import MoriLookup
-from umbp.backends.mori.master.checksums import CheckedClient, open_checked_transfers
 from umbp.backends.mori.master.detour import Detour
 from umbp.backends.mori.master.index_size import allow_for_index
 from umbp.backends.mori.master.link import MasterLink
@@ -67,7 +66,7 @@ from umbp.backends.mori.options import MoriBackend, require_device
 from umbp.backends.mori.pool import ClientPool
 from umbp.backends.mori.refresh import LeaseBudget
 from umbp.backends.mori.rpc import RpcChannel
-from umbp.backends.mori.transfers import ObjectClient, Transfers
+from umbp.backends.mori.transfers import ObjectClient, Transfers, open_checked_transfers
 from umbp.backends.records import PoolSite
 from umbp.errors import BackendUnavailable
 
@@ -90,7 +89,7 @@ class DistributedPool(ClientPool):
             queue_limit=options.queue_limit,
             timeout_ms=site.transfer_timeout_ms,
             name=f"umbp-distributed-{site.rank}",
-            on_stall=StallPolicy.REPORT,
+            on_stall=StallPolicy.GIVE_UP,
         )
         super().__init__(
             runner,
@@ -131,11 +130,7 @@ class DistributedPool(ClientPool):
         client = self._link.client().client
         names = client.names(prefix.keys)
         found = client.contains(names)
-        kept = [
-            is_there and name not in self._wrong
-            for name, is_there in zip(names, found, strict=True)
-        ]
-        chosen = self._budget.choose(prefix, names, kept, columns)
+        chosen = self._budget.choose(prefix, names, self._wrong.usable(names, found), columns)
         self._master = self._master or RpcChannel(str(self._options.master()))
         refresh_on_nodes(self._master, client, self._identity, chosen)
         return found
@@ -170,11 +165,15 @@ class DistributedPool(ClientPool):
             self._watch.start(self._detour.check, "fix a broken RDMA connection")
 
     def _client_for_jobs(self, client: MoriClient) -> ObjectClient:
-        return CheckedClient(self._detour or client, self._wrong)
+        return self._detour or client
 
     def _open_transfers(self, memory: KVMemory, columns: dict[int, GroupColumns]) -> Transfers:
         return open_checked_transfers(
-            memory, columns, device_staging=self._device_staging, thread_count=self._thread_count
+            memory,
+            self._wrong,
+            reaches_device=False,
+            device_staging=self._device_staging,
+            thread_count=self._thread_count,
         )
 
     def _close_client(self, client: MoriClient, *, is_busy: bool) -> None:

@@ -4,8 +4,7 @@
 If a backend copies with blocking calls, it can derive its pool from ``JobPool``. This class follows
 the rules for jobs in ``umbp.backends.base``: its methods never block, the queue has a limit, and a
 job starts before its deadline or not at all. A job that takes too long may still use the GPU KV
-cache, so ``poll`` reports it as stalled. At a second limit, ``poll`` raises an error
-(``StallPolicy``).
+cache, so ``poll`` reports it as stalled. ``StallPolicy`` says what else happens to such a job.
 
 A job first waits in a queue, then waits for the GPU (``TransferJob.fence``), then runs. Until it
 runs, it can be dropped. Only a thread that holds the lock ``_changed`` may start, drop or end a
@@ -24,6 +23,7 @@ from typing import Any, Final, Protocol, TypeAlias
 import attrs
 
 from umbp.backends.base import Arrival, JobResult, TransferJob, TransferOutcome, WorkerPool
+from umbp.backends.block_access import BlockAccess
 from umbp.errors import BackendStalled, UsageError
 from umbp.utils.threads import Thread
 
@@ -55,6 +55,9 @@ class StallPolicy(enum.Enum):
     """Raises ``BackendStalled`` at the runner's limit. Use this for backends without a server."""
     REPORT = "report"
     """Never raises it, because the engine can do without a server."""
+    GIVE_UP = "give_up"
+    """Like ``REPORT``, but takes the job's blocks back and fails the job, although its call still
+    runs. Jobs must use their blocks only through ``JobRunner.access``."""
 
 
 class AnnounceJob(Protocol):
@@ -72,6 +75,10 @@ class _Running:
     """When ``poll`` first found that the job takes too long."""
     stalled: bool = False
     """Whether the job counts as stalled: two calls of ``poll`` have found it over its timeout."""
+    access: BlockAccess = attrs.Factory(BlockAccess)
+    is_announced: bool = False
+    is_given_up: bool = False
+    """Whether the job has its result, although its thread has not returned."""
 
 
 class JobRunner:
@@ -109,6 +116,7 @@ class JobRunner:
         self._timeout_ms = timeout_ms
         self._name = name
         self._limit_ms = (limit_ms or timeout_ms) if on_stall is StallPolicy.RAISE else math.inf
+        self._gives_up = on_stall is StallPolicy.GIVE_UP
         self._clock = clock
         self._changed = threading.Condition()
         self._has_result = threading.Event()  # Set if ``_results`` may have a result.
@@ -142,11 +150,22 @@ class JobRunner:
     def is_open(self, job_id: int) -> bool:
         """Returns whether a job with this id is waiting or running."""
         with self._changed:
-            return job_id in self._running or any(job_id in jobs for jobs in self._not_begun)
+            if running := self._running.get(job_id):
+                return not running.is_given_up
+            return any(job_id in jobs for jobs in self._not_begun)
+
+    def access(self, kind: TransferKind, job: TransferJob) -> BlockAccess:
+        """Returns a running job's right to its blocks."""
+        with self._changed:
+            return self._running[job.job_id].access
 
     def announce(self, job_id: int, arrival: Arrival, bytes_left: int | None = None) -> None:
         """Reports a running load as ``ARRIVING``. Call this at most once for each load."""
         with self._changed:
+            if running := self._running.get(job_id):
+                if running.is_given_up:
+                    return
+                running.is_announced = True
             self._report(
                 JobResult(job_id, TransferOutcome.ARRIVING, arrival=arrival, bytes_left=bytes_left)
             )
@@ -165,6 +184,8 @@ class JobRunner:
                 self._next_deadline_s = min(deadlines, default=math.inf)
             for job_id, running in self._running.items():
                 elapsed_s = now_s - running.begun_s
+                if running.stalled:
+                    self._take_blocks_back(running)
                 if elapsed_s * 1000 <= (self._limit_ms if running.stalled else self._timeout_ms):
                     continue
                 # Look twice: the whole process may have been paused.
@@ -219,10 +240,20 @@ class JobRunner:
                 f"{late} {self._limit_ms} ms; it may still write to KV memory, so the engine stops"
             )
         running.stalled, running.late_s = True, math.inf
-        if not self._outlasts_stalls(running.job):
+        self._take_blocks_back(running)
+        if not (running.is_given_up or self._outlasts_stalls(running.job)):
             reason = f"{late} {self._timeout_ms} ms"
             self._report(JobResult(job_id, TransferOutcome.STALLED, reason=reason))
         self._give_up("another transfer has stalled", lambda job: not self._outlasts_stalls(job))
+
+    def _take_blocks_back(self, running: _Running) -> None:
+        """Fails a stalled job if the policy allows it, and nothing uses the job's blocks now."""
+        # An announced load must not fail. It waits only for the device.
+        may_fail = self._gives_up and not (running.is_given_up or running.is_announced)
+        if may_fail and running.access.revoke():
+            running.is_given_up = True
+            late = f"the {running.kind.value} has hung for more than {self._timeout_ms} ms"
+            self._report(_failed(running.job, TimeoutError(late)))
 
     def _outlasts_stalls(self, job: TransferJob) -> bool:
         """Returns whether a job waits through a stall: it is essential, and a limit applies."""
@@ -293,8 +324,7 @@ class JobRunner:
                 self._running[job.job_id] = _Running(kind, job, self._clock())
             result = failure or self._execute(kind, job)
             with self._changed:
-                del self._running[job.job_id]
-                if result is not None:
+                if not self._running.pop(job.job_id).is_given_up and result is not None:
                     self._report(result)
 
     def _refuse_late(self, job: TransferJob) -> bool:
@@ -355,6 +385,9 @@ class JobLanes:
 
     def submit(self, kind: TransferKind, job: TransferJob) -> None:
         self._lanes[self._choose(kind, job)].submit(kind, job)
+
+    def access(self, kind: TransferKind, job: TransferJob) -> BlockAccess:
+        return self._lanes[self._choose(kind, job)].access(kind, job)
 
     def announce(self, job_id: int, arrival: Arrival, bytes_left: int | None = None) -> None:
         self._lanes[0].announce(job_id, arrival, bytes_left)

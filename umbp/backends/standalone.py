@@ -2,18 +2,18 @@
 """The ``standalone`` backend: MORI's server has one pool of host memory for all engines of a host.
 
 ``umbp_standalone_server`` owns the pool. Workers share their bounce buffers with it, and it copies
-between these buffers and its pool. Only without ``device_staging`` does the server map the GPU KV
-cache. The scheduler asks the server through a client of its own (``umbp.backends.mori.lookup``).
+between these buffers and its pool. It never maps the GPU KV cache. The scheduler asks the server
+through a client of its own (``umbp.backends.mori.lookup``).
 
 umbp handles these faults:
 
-* If the server hangs, calls to it do not return. ``poll`` reports the job as stalled, the job's
-  blocks stay pinned, and no other job starts until the call returns.
+* If the server hangs, calls to it do not return. The job fails after its timeout, which frees its
+  blocks. It keeps its bounce buffers, and no other job starts until the call returns.
 * If the server dies, calls fail at once. umbp attempts no jobs until a server listens again. The
-  worker then registers the GPU KV cache again (``umbp.backends.mori.server.link``).
+  worker then shares its buffers again (``umbp.backends.mori.server.link``).
 * If a worker dies, another process frees its memory (``umbp.backends.mori.server.client_ids``).
-* If a read takes ``read_lease_ms`` or longer, MORI may return wrong bytes. The load then fails.
-* If a put stalls in MORI 1.2.5, umbp ends the server (``umbp.backends.mori.server.stalled_puts``).
+* If the server returns wrong bytes, the load fails its checksum (``umbp.backends.mori.checksums``).
+  No client can delete an object, so the worker stops reading it, and lets the server evict it.
 """
 
 import contextlib
@@ -21,6 +21,7 @@ import logging
 import time
 from collections.abc import Sequence
 from functools import partial
+from itertools import compress
 from typing import Final
 
 from umbp.backends.base import (
@@ -39,12 +40,12 @@ from umbp.backends.base import (
 )
 from umbp.backends.host import limits
 from umbp.backends.job_runner import JobLanes, StallPolicy, TransferKind
-from umbp.backends.mori.client import MoriClient, server_config, shared_names
+from umbp.backends.mori.checksums import NAME_PREFIX, WrongObjects
+from umbp.backends.mori.client import MoriClient, server_config
 from umbp.backends.mori.columns import GroupColumns, group_columns
-from umbp.backends.mori.library import MoriLibrary, hip_device_count, load_mori
+from umbp.backends.mori.library import MoriLibrary, load_mori
 from umbp.backends.mori.link import LinkedClient
 from umbp.backends.mori.lookup import MoriLookup
-from umbp.backends.mori.master.watch import Watch
 from umbp.backends.mori.options import DEVICE_TYPES, MoriBackend, require_device
 from umbp.backends.mori.pool import RefreshingPool
 from umbp.backends.mori.probe import prove_server_transfers
@@ -61,10 +62,9 @@ from umbp.backends.mori.server.process import (
     server_read_lease_ms,
     wait_until_listening,
 )
-from umbp.backends.mori.server.stalled_puts import StalledPuts, runs_puts_alone
-from umbp.backends.mori.transfers import Transfers, move_job, open_transfers
+from umbp.backends.mori.transfers import Transfers, move_job, open_checked_transfers
 from umbp.backends.shared_epoch import SharedEpoch
-from umbp.errors import BackendError, BackendUnavailable, ConfigError
+from umbp.errors import BackendError, BackendUnavailable
 from umbp.options import format_size
 from umbp.utils.timeouts import bounded_call
 
@@ -75,7 +75,11 @@ _BYTES_PER_PUT: Final = 16 << 20
 little free space. With MORI's watermarks, a pool of at least 160 MiB keeps this much free."""
 
 _RECONNECT_TIMEOUT_MS: Final = 2000
-"""How long to wait for a restarted server, or for a server that must give back the GPU KV cache."""
+"""How long to wait for a restarted server, or for a server that must give back the buffers."""
+
+_WRONG_S: Final = 600.0
+"""How long a worker does not read a wrong object, unless it sees that the object is gone. Another
+engine may have stored it again by then."""
 
 
 class StandalonePool(RefreshingPool):
@@ -88,7 +92,7 @@ class StandalonePool(RefreshingPool):
             queue_limit=options.queue_limit,
             timeout_ms=site.transfer_timeout_ms,
             name=f"umbp-standalone-{site.rank}",
-            on_stall=StallPolicy.REPORT,
+            on_stall=StallPolicy.GIVE_UP,
         )
         super().__init__(runner)
         self._options = options
@@ -103,11 +107,10 @@ class StandalonePool(RefreshingPool):
         self._budget = LeaseBudget(0, 0, site)
         self._size_problem: tuple[str, str] | None = None
         self._link = MoriLink(self._address, self._connect, self._share)
-        self._stalled_puts = StalledPuts(self._address, self._harmful_put_begun_s)
-        self._watch = Watch()
+        self._wrong = WrongObjects(_WRONG_S)
 
     def register(self, memory: KVMemory) -> None:
-        """Shares the bounce buffers with the server, or the GPU KV cache if there are none.
+        """Shares the bounce buffers with the server.
 
         The first call also connects, frees what crashed engines left in the server, and tests a
         transfer. After a later call, the next job shares the memory.
@@ -116,20 +119,18 @@ class StandalonePool(RefreshingPool):
             raise BackendError("KV memory is already registered")
         is_first = not self._columns
         self._columns = group_columns(memory)
-        bounces = StandaloneBackend.stages_kv(self._options)
-        _require_devices(memory, bounces=bounces)
-        self._transfers = transfers = open_transfers(
+        _require_devices(memory)
+        self._transfers = transfers = open_checked_transfers(
             memory,
-            self._columns,
-            self._library,
-            device_staging=bounces,
+            self._wrong,
+            reaches_device=True,
+            device_staging=self._options.device_staging,
             thread_count=self._options.transfer_threads,
         )
         if not is_first:
             # The next job gives the server access, so an engine can wake up without its server.
             self._link.prepare_again()
             return
-        self._watch.start(self._stalled_puts.check, "keep a stalled store from damaging other KV")
         try:
             release_dead_clients(self._address)
         except BackendUnavailable as error:
@@ -143,7 +144,7 @@ class StandalonePool(RefreshingPool):
         self._connect_timeout_ms = min(self._connect_timeout_ms, _RECONNECT_TIMEOUT_MS)
 
     def unregister(self) -> None:
-        """Ends the server's access to the GPU KV cache. Objects stay in the server.
+        """Ends the server's access to the bounce buffers. Objects stay in the server.
 
         If the server does not answer, logs a warning.
         """
@@ -171,7 +172,8 @@ class StandalonePool(RefreshingPool):
 
     def contains(self, keys: Sequence[bytes]) -> Sequence[bool]:
         """Returns, for each key, whether the server has it. Waits while the server hangs."""
-        return self._link.client().client.contains(shared_names(keys))
+        client = self._link.client().client
+        return client.contains(client.names(keys))
 
     def stats(self) -> PoolStats:
         """Returns this rank's share of the pool's capacity, or 0 if that is unknown.
@@ -180,7 +182,8 @@ class StandalonePool(RefreshingPool):
         not ask the server.
         """
         # The shares of all ranks add up to the whole.
-        return PoolStats((self._pool_bytes + self._site.rank) // self._site.rank_count)
+        share_bytes = (self._pool_bytes + self._site.rank) // self._site.rank_count
+        return PoolStats(share_bytes, checksum_failures=self._wrong.count)
 
     @property
     def _pool_bytes(self) -> int:
@@ -196,17 +199,15 @@ class StandalonePool(RefreshingPool):
             is_clean = self._take_back(min(left_s, _RECONNECT_TIMEOUT_MS / 1000))
         else:
             logger.warning("a transfer still runs; its KV memory stays allocated")
-            with contextlib.suppress(OSError):
-                self._stalled_puts.check_last()
-        self._watch.close()
         self._link.close()
         self._client_id.give_up(is_clean=is_clean)
 
     def _refresh(self, prefix: Prefix) -> Sequence[bool]:
         client = self._link.client().client
-        names = shared_names(prefix.keys)
+        names = client.names(prefix.keys)
         found = client.contains(names)
-        client.refresh(self._budget.choose(prefix, names, found, self._columns))
+        usable = self._wrong.usable(names, found)
+        client.refresh(self._budget.choose(prefix, names, usable, self._columns))
         return found
 
     def _connect(self, address: str) -> MoriClient:
@@ -216,11 +217,11 @@ class StandalonePool(RefreshingPool):
         if problem and problem != self._size_problem and self._site.rank == 0:
             logger.warning("%s; %s", *problem)
         self._size_problem = problem
-        own_ms = self._options.read_lease_ms
-        server_ms = server_read_lease_ms(self._address)
         self._budget = LeaseBudget(
             self._pool_bytes or DEFAULT_CAPACITY_BYTES,
-            server_ms or facts.read_lease_ms or own_ms,
+            server_read_lease_ms(self._address)
+            or facts.read_lease_ms
+            or self._options.read_lease_ms,
             self._site,
         )
         return self._client_id.claim(
@@ -229,20 +230,10 @@ class StandalonePool(RefreshingPool):
                 server_config(self._library, address, timeout_ms=self._connect_timeout_ms),
                 put_retries=self._options.put_retries,
                 objects_per_put=lambda object_bytes: max(1, _BYTES_PER_PUT // object_bytes),
-                read_lease_ms=min(own_ms, server_ms or own_ms),
+                is_shared=True,
+                owner=NAME_PREFIX,
             )
         )
-
-    def _harmful_put_begun_s(self) -> float | None:
-        """Returns when the running put began, or None if none runs or its stall would be harmless.
-
-        A stalled put harms other KV only in some releases of MORI. A server that umbp has not
-        started is assumed to have this worker's release.
-        """
-        client = self._link.current
-        if client is None or runs_puts_alone(self._facts.mori_version or self._library.version):
-            return None
-        return client.put_begun_s
 
     def _share(self, client: MoriClient) -> None:
         """Gives the server access to all memory that transfers and refreshes use."""
@@ -267,25 +258,13 @@ class StandalonePool(RefreshingPool):
         return False
 
     def _require(self, client: MoriClient, region: MemoryRegion) -> None:
-        index = region.device_index
-        if index is not None and self._facts.gpus is not None and not self._facts.has_gpu(index):
-            raise BackendError(
-                f"option device_staging is false, but this worker's GPU {index} is not GPU {index} "
-                f"of the server at {self._address}; remove the option, or give both the same GPUs"
-            )
         if client.share(region):
             return
         if self._address.listener() is None:
             raise BackendUnavailable(f"no server listens at {self._address}")
-        reason = (
-            "its log says why"
-            if StandaloneBackend.stages_kv(self._options)
-            else "it needs device memory with an allocation of its own, on a GPU that has the same "
-            "number in both processes; remove option device_staging"
-        )
         raise BackendError(
             f"{format_size(region.size_bytes)} of {region.device_type} memory at "
-            f"{region.address:#x} cannot be shared with the server: {reason}"
+            f"{region.address:#x} cannot be shared with the server: its log says why"
         )
 
     def _run(self, kind: TransferKind, job: TransferJob) -> JobResult:
@@ -311,20 +290,31 @@ class StandalonePool(RefreshingPool):
     def _move(self, linked: LinkedClient, kind: TransferKind, job: TransferJob) -> JobResult:
         if self._transfers is None:
             raise BackendError("the pool has no KV memory")
+        if kind is TransferKind.STORE:
+            self._forget_evicted(linked.client, job)
         return move_job(
-            kind, job, linked.client, self._columns, self._transfers, self._announce_job(job)
+            kind,
+            job,
+            linked.client,
+            self._columns,
+            self._transfers,
+            access=self._runner.access(kind, job),
+            announce=self._announce_job(job),
         )
 
+    def _forget_evicted(self, client: MoriClient, store: TransferJob) -> None:
+        """Lets loads read the wrong objects again that are gone, and that this store replaces."""
+        if not self._wrong.count:
+            return
+        names = client.names([key for part in store.parts for key in part.keys])
+        if wrong := [name for name in names if name in self._wrong]:
+            self._wrong.forget(set(wrong).difference(compress(wrong, client.contains(wrong))))
 
-def _require_devices(memory: KVMemory, *, bounces: bool) -> None:
+
+def _require_devices(memory: KVMemory) -> None:
     kinds = {region.device_type for region in memory.regions}
     if not kinds <= set(DEVICE_TYPES):
         raise BackendError(f"MORI does not move memory of device type {', '.join(sorted(kinds))}")
-    if not bounces and not hip_device_count():
-        raise BackendUnavailable(
-            f"KV memory is on {' and '.join(sorted(kinds))}, and the HIP runtime that MORI uses "
-            "sees no device, so no server can reach it; remove option device_staging"
-        )
 
 
 class StandaloneBackend(MoriBackend, SharedBackend):
@@ -333,7 +323,6 @@ class StandaloneBackend(MoriBackend, SharedBackend):
     api = BACKEND_API
     options_type = StandaloneOptions
     finds_replicated_groups = follows_shards = True
-    kv_cache_access = "LEGACY_IPC"
     serves_one_host = True
 
     @classmethod
@@ -356,11 +345,8 @@ class StandaloneBackend(MoriBackend, SharedBackend):
 
     @classmethod
     def stages_kv(cls, options: StandaloneOptions) -> bool:
-        """Returns True on every device, unless option ``device_staging`` is false.
-
-        KV goes through bounce buffers, because the server keeps what it maps beyond a crash.
-        """
-        return options.device_staging is not False
+        """Returns True on every device, whatever option ``device_staging`` says."""
+        return True
 
     @classmethod
     def keeps_one_copy(cls, options: StandaloneOptions) -> bool:
@@ -391,7 +377,7 @@ class StandaloneBackend(MoriBackend, SharedBackend):
                 library,
                 server_config(library, spelled, timeout_ms=timeout_ms),
                 put_retries=0,
-                read_lease_ms=options.read_lease_ms,
+                is_shared=True,
             )
 
         link = MoriLink(address, connect, lambda _: None)
@@ -404,7 +390,7 @@ class StandaloneBackend(MoriBackend, SharedBackend):
         except BaseException:
             link.close()  # The call may still create a client.
             raise
-        return MoriLookup(link, site)
+        return MoriLookup(link, site, owner=NAME_PREFIX)
 
     @classmethod
     def open_epoch(cls, options: StandaloneOptions) -> SharedEpoch:
@@ -424,20 +410,11 @@ def _settings(options: StandaloneOptions) -> ServerSettings:
 
 
 def _find_server(options: StandaloneOptions) -> ServerAddress:
-    """Waits for a server and returns its address. With ``auto_start``, starts a missing server.
-
-    Raises ``ConfigError`` if the server's read lease is shorter than option ``read_lease_ms``.
-    """
+    """Waits for a server and returns its address. With ``auto_start``, starts a missing server."""
     address = options.server_address()
     give_up_s = time.monotonic() + options.startup_timeout_ms / 1000
     if options.auto_start:
         ensure_started(_settings(options), give_up_s)
     wait_until_listening(address, give_up_s)
     address.require_private()
-    lease_ms = server_read_lease_ms(address)
-    if lease_ms is not None and lease_ms < options.read_lease_ms:
-        raise ConfigError(
-            f"option read_lease_ms is {options.read_lease_ms}, but the server at {address} "
-            f"was started with {lease_ms}; set it to at most that, or restart the server with more"
-        )
     return address

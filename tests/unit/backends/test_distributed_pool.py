@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 
 import numpy as np
 import pytest
+from waiting import until
 
 from umbp.backends.base import JobResult, TransferJob, TransferOutcome, TransferPart, WorkerSite
 from umbp.backends.distributed import DistributedPool
@@ -17,7 +18,7 @@ from umbp.errors import UsageError
 LOAD, STORE = TransferKind.LOAD, TransferKind.STORE
 DONE = TransferOutcome.DONE
 NOT_ATTEMPTED = TransferOutcome.NOT_ATTEMPTED
-STALLED = TransferOutcome.STALLED
+FAILED = TransferOutcome.FAILED
 PATIENCE_S = 30.0
 
 
@@ -75,12 +76,12 @@ def test_a_stall_refuses_only_jobs_of_the_same_kind(
 ) -> None:
     rig = stick(stuck, timeout_ms=20)
     rig.submit(stuck, 1)
-    assert rig.results(1) == {1: STALLED}
+    assert rig.results(1) == {1: FAILED}
     rig.submit(stuck, 2)
     rig.submit(other, 3)
     assert rig.results(2) == {2: NOT_ATTEMPTED, 3: DONE}
     rig.gate.set()
-    assert rig.results(1) == {1: DONE}
+    until(lambda: not rig._runner.is_stalled)
     rig.submit(stuck, 4)
     assert rig.results(1) == {4: DONE}
 

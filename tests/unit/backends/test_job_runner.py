@@ -3,9 +3,11 @@
 
 import threading
 import time
+from types import SimpleNamespace
 
 import attrs
 import pytest
+from waiting import until
 
 from umbp.backends.base import JobResult, TransferJob, TransferOutcome, TransferPart
 from umbp.backends.job_runner import (
@@ -14,7 +16,7 @@ from umbp.backends.job_runner import (
     StallPolicy,
     TransferKind,
 )
-from umbp.errors import BackendStalled
+from umbp.errors import BackendError, BackendStalled
 
 PATIENCE_S = 30.0
 FAR_S = 1e12
@@ -222,6 +224,43 @@ def look_twice(bench, runner, now_s):
     first = runner.poll()
     bench.now_s += 0.5
     return {one.job_id: one.outcome for one in first + runner.poll()}
+
+
+def test_a_job_that_is_given_up_fails_once_and_loses_its_blocks(bench):
+    runner = bench.busy_runner(on_stall=StallPolicy.GIVE_UP)
+    access = runner.access(LOAD, job(0))
+    assert look_twice(bench, runner, 0.4) == {}
+    with access.held():
+        pass
+    assert look_twice(bench, runner, 2.0) == {0: FAILED}
+    with pytest.raises(BackendError, match="has lost its blocks"), access.held():
+        pass
+    runner.announce(0, object())
+    runner.submit(LOAD, job(0))  # Its id is free again.
+    assert answers(runner, 1)[0].reason == "another transfer has stalled"
+    bench.free.set()
+    until(lambda: not runner.is_stalled)
+    runner.submit(LOAD, job(1))
+    assert answers(runner, 1)[1].outcome is DONE
+
+
+def test_a_job_is_not_given_up_while_a_thread_or_the_device_uses_its_blocks(bench):
+    runner = bench.busy_runner(on_stall=StallPolicy.GIVE_UP)
+    end = SimpleNamespace(query=lambda: False)
+    with runner.access(LOAD, job(0)).held(lambda: end):
+        assert look_twice(bench, runner, 2.0) == {0: STALLED}
+    assert runner.poll() == []
+    end.query = lambda: True
+    assert answers(runner, 1)[0].outcome is FAILED
+
+
+def test_an_announced_load_is_never_given_up(bench):
+    runner = bench.busy_runner(on_stall=StallPolicy.GIVE_UP)
+    runner.announce(0, object())
+    assert answers(runner, 1)[0].outcome is TransferOutcome.ARRIVING
+    assert look_twice(bench, runner, 2.0) == {0: STALLED}
+    bench.free.set()
+    assert answers(runner, 1)[0].outcome is DONE
 
 
 def test_a_stall_stops_the_engine_only_at_the_limit(bench):

@@ -81,12 +81,12 @@ def test_a_server_s_environment_is_made_of_its_settings() -> None:
         "UMBP_DRAM_LOW_WM": "0.8",
         "UMBP_DRAM_PREFAULT": "0",
         "UMBP_DRAM_READ_LEASE_MS": "5000",
-        "UMBP_EMBEDDED_DRAM_PAGE_SIZE": "4096",
+        "UMBP_EMBEDDED_DRAM_PAGE_SIZE": "4160",
         "UMBP_SSD_ENABLED": "0",
         "UMBP_STANDALONE_METRICS_PORT": "0",
     }
     plain = server_environment(SETTINGS, {}, [])
-    assert "UMBP_EMBEDDED_DRAM_PAGE_SIZE" not in plain
+    assert plain["UMBP_EMBEDDED_DRAM_PAGE_SIZE"] == "65600"
     assert plain["LD_LIBRARY_PATH"] == ""
 
 

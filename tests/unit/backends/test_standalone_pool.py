@@ -18,6 +18,7 @@ from umbp.backends.base import (
     TransferPart,
     WorkerSite,
 )
+from umbp.backends.block_access import BlockAccess
 from umbp.backends.job_runner import TransferKind
 from umbp.backends.mori.client import Moved
 from umbp.backends.mori.columns import group_columns
@@ -95,6 +96,7 @@ def run(link: FakeLink, kind: TransferKind = TransferKind.LOAD) -> JobResult:
     pool._columns = group_columns(kv.memory)
     pool._transfers = DirectTransfers(kv.memory, pool._columns)
     pool._link = link
+    pool._runner.access = lambda *_: BlockAccess()
     result: JobResult = pool._run(kind, TransferJob(1, (TransferPart(0, [b"a", b"b"], ALL),), 0.0))
     return result
 
@@ -125,13 +127,18 @@ def test_a_job_is_not_tried_again_where_that_is_of_no_use() -> None:
 
 
 def test_kv_memory_moves_while_the_server_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(standalone, "hip_device_count", lambda: 1)
-    options = StandaloneOptions(address=ADDRESS, device_staging=False)
+    monkeypatch.setattr(
+        standalone,
+        "open_checked_transfers",
+        lambda kv, *_, **__: DirectTransfers(kv, pool._columns),
+    )
+    options = StandaloneOptions(address=ADDRESS)
     pool: Any = StandalonePool(options, site(), library=None)  # type: ignore[arg-type]
     kv = make_kv_memory(KVShape.LBH, [GroupShape(1, (64,))], block_count=2)
     pool._columns = group_columns(kv.memory)
     pool._transfers = DirectTransfers(kv.memory, pool._columns)
     pool._link = link = FakeLink([()])
+    pool._runner.access = lambda *_: BlockAccess()
     pool.unregister()
     pool.register(kv.memory)
     assert link.is_to_prepare

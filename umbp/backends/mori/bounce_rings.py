@@ -15,6 +15,7 @@ from umbp.backends.copying.gather import device_buffer
 from umbp.backends.copying.streams import CopyStream, copy_streams, for_one_user
 from umbp.backends.host.buffer import page_lock
 from umbp.backends.job_runner import TransferKind
+from umbp.backends.mori.checksums import CHECKSUM_BYTES
 from umbp.backends.mori.columns import GroupColumns
 
 SLOT_BYTES: Final = 32 << 20
@@ -41,10 +42,18 @@ _SLOT_ALIGNMENT: Final = 256
 
 @attrs.frozen(eq=False)
 class Slot:
-    """A buffer for objects. ``columns`` tells MORI where the objects of each group are in it."""
+    """A buffer for objects. ``columns`` tells MORI where the objects of each group are in it.
+
+    Their KV is at its beginning, without gaps. Their checksums, if any, are at its end.
+    """
 
     buffer: torch.Tensor
     columns: dict[int, GroupColumns]
+
+    def checksums(self, group_index: int, count: int) -> torch.Tensor:
+        """Returns the checksums of the first objects of a group, as uint8[count, bytes]."""
+        room = self.columns[group_index].layout.block_count * CHECKSUM_BYTES
+        return self.buffer[-room:].view(-1, CHECKSUM_BYTES)[:count]
 
 
 @attrs.frozen(eq=False)
@@ -77,11 +86,17 @@ class BounceRings:
     """
 
     def __init__(
-        self, memory: KVMemory, thread_count: int, host_memory: Callable[[int], Any]
+        self,
+        memory: KVMemory,
+        thread_count: int,
+        host_memory: Callable[[int], Any],
+        *,
+        has_checksums: bool,
     ) -> None:
         first = memory.regions[0]
         device = first.tensor.device
-        size = max(SLOT_BYTES, *(layout.object_bytes for layout in memory.layouts))
+        extra = CHECKSUM_BYTES * has_checksums
+        size = max(SLOT_BYTES, *(layout.object_bytes + extra for layout in memory.layouts))
         self.slot_bytes = size = -(-size // _SLOT_ALIGNMENT) * _SLOT_ALIGNMENT
 
         def share(slots: int) -> int:
@@ -108,9 +123,11 @@ class BounceRings:
             # With priority, because MORI's next call waits for the kernel that empties its slot.
             (stream,) = copy_streams(device, (number,), has_priority=True)
             own = for_one_user(device, stream, is_shared=thread_count > 1)
-            return DeviceSlot(piece, _columns(piece, memory), own)
+            return DeviceSlot(piece, _columns(piece, memory, extra), own)
 
-        host_slots = (Slot(piece, _columns(piece, memory)) for piece in in_host.view(-1, size))
+        host_slots = (
+            Slot(piece, _columns(piece, memory, extra)) for piece in in_host.view(-1, size)
+        )
         self._idle = {kind: queue.SimpleQueue[Ring]() for kind in counts}
         for kind, (device_count, host_count) in [*counts.items()] * thread_count:
             self._idle[kind].put(
@@ -132,14 +149,19 @@ class BounceRings:
             yield ring
 
 
-def _columns(buffer: torch.Tensor, memory: KVMemory) -> dict[int, GroupColumns]:
-    sizes = {layout.group_index: layout.object_bytes for layout in memory.layouts}
-    return {
-        group: GroupColumns(
-            ObjectLayout(group, len(buffer) // size, [buffer.data_ptr()], [size], [size])
-        )
-        for group, size in sizes.items()
-    }
+def _columns(
+    buffer: torch.Tensor, memory: KVMemory, checksum_bytes: int
+) -> dict[int, GroupColumns]:
+    columns = {}
+    for layout in memory.layouts:
+        count = len(buffer) // (layout.object_bytes + checksum_bytes)
+        bases, sizes = [buffer.data_ptr()], [layout.object_bytes]
+        if checksum_bytes:
+            bases.append(buffer.data_ptr() + len(buffer) - count * checksum_bytes)
+            sizes.append(checksum_bytes)
+        group = layout.group_index
+        columns[group] = GroupColumns(ObjectLayout(group, count, bases, sizes, sizes))
+    return columns
 
 
 def _region(buffer: torch.Tensor, device_type: str, device_index: int | None) -> MemoryRegion:

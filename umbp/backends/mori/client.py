@@ -18,9 +18,9 @@ We found these problems by running MORI's wheel:
 * A get protects its objects from eviction for a fixed time, ``UMBP_DRAM_READ_LEASE_MS``. If the get
   takes longer, a put may evict these objects. The get then returns True with bytes of other
   objects. So in a private pool, umbp never runs puts and gets at the same time. In a shared pool,
-  other processes may put at any time, so umbp makes small gets, and counts slow gets as failed.
-  Between nodes, that is not enough, and checksums decide (``umbp.backends.mori.master.checksums``).
-* A put that stalls in a server can damage other objects (``mori.server.stalled_puts``).
+  other processes may put at any time, so umbp makes small gets, and checksums decide
+  (``umbp.backends.mori.checksums``).
+* From MORI 1.2.5 on, a put that stalls for 30 s can overwrite other objects. Checksums notice it.
 * If a client uses a standalone server, the client's destructor calls the server without a timeout,
   and holds the GIL. So umbp never destroys such a client, and leaks about 16 KiB for each.
 * If a process with a client forks, the child process hangs in the client's destructor when it
@@ -30,7 +30,6 @@ We found these problems by running MORI's wheel:
 
 import contextlib
 import ctypes
-import logging
 import os
 import time
 import weakref
@@ -41,13 +40,12 @@ import attrs
 
 from umbp.backends.base import Int64Array, MemoryRegion
 from umbp.backends.mori.columns import GroupColumns
+from umbp.backends.mori.core_dumps import new_memory_undumped
 from umbp.backends.mori.library import MoriLibrary, host_memory
 from umbp.backends.mori.pages import PoolPlan
 from umbp.backends.mori.shared_lock import SharedLock
 from umbp.errors import BackendError, BackendUnavailable
 from umbp.options import format_size
-
-logger = logging.getLogger(__name__)
 
 RANGES_PER_CALL: Final = 8192
 """Maximum number of memory ranges in one call to MORI. Building and reading lists of this length
@@ -93,7 +91,7 @@ def object_names(keys: Sequence[bytes], object_bytes: int) -> list[str]:
 
 def shared_names(keys: Sequence[bytes], owner: str = "") -> list[str]:
     """Returns a name in a shared pool for each key: ``owner``, followed by the key in hexadecimal.
-    ``owner`` is a prefix for objects that only one engine can load. Otherwise, it is empty."""
+    ``owner`` tells the objects' format, and their engine if only that one can load them."""
     return [owner + key.hex() for key in keys]
 
 
@@ -142,15 +140,11 @@ class MoriClient:
     Args:
         put_retries: How often to retry a put that failed.
         objects_per_put: Function that returns how many objects of a given size fit in one put.
-        read_lease_ms: How long a get protects its objects from eviction. None for a private pool,
-            which evicts objects only when this client writes. Infinite if the caller checks bytes.
+        is_shared: Whether other processes use the pool. The caller must then check what it loads.
         master: Address of the master, if the client joins one. Before you create or close the
             client, check that the master answers. MORI's constructor and destructor wait for the
             master without a timeout, and hold the GIL. ``abandon`` runs no destructor.
         owner: See ``shared_names``.
-
-    Attributes:
-        put_begun_s: When the running put began, by ``clock``. None if no put runs.
     """
 
     def __init__(  # noqa: PLR0913 - keyword-only
@@ -160,29 +154,27 @@ class MoriClient:
         *,
         put_retries: int,
         objects_per_put: Callable[[int], int] = lambda _: RANGES_PER_CALL,
-        read_lease_ms: float | None = None,
+        is_shared: bool = False,
         master: str | None = None,
         owner: str = "",
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._library = library
         self._put_retries = put_retries
         self._objects_per_put = objects_per_put
-        self._read_lease_s = None if read_lease_ms is None else read_lease_ms / 1000
+        self._is_shared = is_shared
         self._owner = owner
-        self._clock = clock
         self._turns = SharedLock()
         self._sink: MemoryRegion | None = None
-        self.put_begun_s: float | None = None
         try:
-            self._native: Any = library.client_type(config)
+            with new_memory_undumped(config.dram.capacity_bytes):
+                self._native: Any = library.client_type(config)
         except RuntimeError as error:
             if master is not None:
                 raise BackendUnavailable(
                     f"MORI could not join the master at {master} ({error}); it logs the reason to "
                     "standard output"
                 ) from error
-            if read_lease_ms is not None:
+            if is_shared:
                 raise BackendUnavailable(
                     f"the server at {config.standalone_process.address} does not answer "
                     f"({error}); if it is suspended, resume it or restart it"
@@ -192,13 +184,13 @@ class MoriClient:
                 f"{format_size(config.dram.capacity_bytes)} ({error}); it logs "
                 "the reason to standard output"
             ) from error
-        if read_lease_ms is not None and master is None:
+        if is_shared and master is None:
             _never_destroy(self._native)
         _live_clients.add(self)
 
     def names(self, keys: Sequence[bytes], object_bytes: int = 0) -> list[str]:
         """Returns the names of objects in MORI. Only a private pool needs ``object_bytes``."""
-        if self._read_lease_s is None:
+        if not self._is_shared:
             return object_names(keys, object_bytes)
         return shared_names(keys, self._owner)
 
@@ -265,9 +257,9 @@ class MoriClient:
         return Moved(copied, tuple(failed))
 
     def load(self, names: Sequence[str], columns: GroupColumns, block_ids: Int64Array) -> Moved:
-        """Copies objects into blocks. Missing objects fail, as do gets that outlast the lease."""
+        """Copies objects into blocks. Missing objects fail."""
         step = _objects_per_call(columns)
-        if self._read_lease_s is not None:
+        if self._is_shared:
             step = min(step, max(1, LEASED_BYTES_PER_GET // columns.object_bytes))
         failed: list[int] = []
         for begin in range(0, len(names), step):
@@ -324,20 +316,10 @@ class MoriClient:
     ) -> Sequence[bool]:
         pointers = columns.pointers(block_ids)
         columns_of_ranges = columns.lengths(len(names)), columns.offsets(len(names))
-        is_leased = self._read_lease_s is not None
-        with contextlib.nullcontext() if is_leased else self._turns.shared():
-            begun_s = self._clock()
+        with contextlib.nullcontext() if self._is_shared else self._turns.shared():
             answers: Sequence[bool] = self._client().batch_get_ranges_into_ptr(
                 names, pointers, *columns_of_ranges
             )
-            elapsed_s = self._clock() - begun_s
-        if self._read_lease_s is not None and elapsed_s >= self._read_lease_s:
-            logger.warning(
-                "a load took %.1f s, and MORI protects its objects for %.1f s; KV is recomputed",
-                elapsed_s,
-                self._read_lease_s,
-            )
-            return [False] * len(names)
         return answers
 
     def _put(
@@ -349,7 +331,7 @@ class MoriClient:
     ) -> Sequence[int]:
         """Stores the objects at ``indices``, with retries. Returns the indices that failed."""
         for attempt in range(1 + self._put_retries):
-            if attempt and indices and self._read_lease_s is not None:
+            if attempt and indices and self._is_shared:
                 indices = self._absent(names, indices)
             if not indices:
                 break
@@ -357,19 +339,15 @@ class MoriClient:
             # longer before each later retry, because MORI 1.2.5 evicts on its own thread.
             if attempt > 1:
                 time.sleep(EVICTION_WAIT_S * 2 ** (attempt - 2))
-            self.put_begun_s = self._clock()
-            try:
-                answers = self._client().batch_put_ranges_from_ptr(
-                    [names[index] for index in indices],
-                    [columns.object_bytes] * len(indices),
-                    columns.pointers(block_ids[list(indices)]),
-                    columns.lengths(len(indices)),
-                    columns.offsets(len(indices)),
-                )
-            finally:
-                self.put_begun_s = None
+            answers = self._client().batch_put_ranges_from_ptr(
+                [names[index] for index in indices],
+                [columns.object_bytes] * len(indices),
+                columns.pointers(block_ids[list(indices)]),
+                columns.lengths(len(indices)),
+                columns.offsets(len(indices)),
+            )
             indices = _refused(indices, answers)
-        if indices and self._read_lease_s is not None:
+        if indices and self._is_shared:
             indices = self._absent(names, indices)
         return indices
 

@@ -8,6 +8,7 @@ the import fails, the error of ``load_mori`` says in one line what is missing.
 
 import ctypes
 import importlib
+import mmap
 import os
 import re
 import weakref
@@ -16,6 +17,7 @@ from typing import Any, Final
 
 import attrs
 
+from umbp.backends.host.prefault import advise
 from umbp.backends.mori.install import preload_hip_cuda
 from umbp.backends.mori.machines import why_no_mori
 from umbp.backends.mori.variables import drop_workload_trace
@@ -133,6 +135,7 @@ def host_memory(size_bytes: int) -> Any:
     handle = allocator.alloc(size_bytes, mori.UMBPHostBufferBacking.AnonymousShm, prefault=False)
     if not handle:
         raise BackendError(f"MORI could not allocate {format_size(size_bytes)} of host memory")
+    advise(handle.ptr, size_bytes, mmap.MADV_DONTDUMP)
     memory = (ctypes.c_uint8 * size_bytes).from_address(handle.ptr)
     weakref.finalize(memory, allocator.free, handle).atexit = False
     return memory

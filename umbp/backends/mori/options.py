@@ -42,10 +42,17 @@ def device_staging_option() -> Any:
         None,
         help="Collect the pieces of each block in a buffer on the GPU, so that MORI copies the "
         "block in one piece. This takes 128 MiB of GPU memory and 320 MiB of host memory, and more "
-        "with several transfer_threads or blocks above 32 MiB. The default is true with backend "
-        "`standalone`, whose server then need not map the GPU's KV cache, and on NVIDIA GPUs, "
-        "which cannot run MORI's own gather kernel. On a GPU, backend `distributed` always uses "
-        "these buffers.",
+        "with several transfer_threads or blocks above 32 MiB. The default is true on NVIDIA GPUs, "
+        "which cannot run MORI's own gather kernel.",
+    )
+
+
+def unused_device_staging_option() -> Any:
+    """Declares the option ``device_staging`` for a backend with checksums."""
+    return option(
+        None,
+        help="Has no effect. This backend always uses the buffers that the option turns on for "
+        "backend `embedded`, because its checksums need them.",
     )
 
 

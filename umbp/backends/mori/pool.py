@@ -137,5 +137,11 @@ class ClientPool(RefreshingPool):
             raise BackendError("KV memory is not registered")
         client = self._client_for_jobs(opened.client)
         return move_job(
-            kind, job, client, opened.columns, opened.transfers, self._announce_job(job)
+            kind,
+            job,
+            client,
+            opened.columns,
+            opened.transfers,
+            access=self._runner.access(kind, job),
+            announce=self._announce_job(job),
         )

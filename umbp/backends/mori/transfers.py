@@ -3,9 +3,11 @@
 
 The KV of one block is in several ranges of memory. On an AMD GPU, MORI copies all ranges at once.
 On an NVIDIA GPU, MORI copies the ranges one by one, which is slow. So on NVIDIA GPUs, umbp moves
-objects through a small buffer in the GPU's memory, where each object is in one piece.
+objects through a small buffer in the GPU's memory, where each object is in one piece. Pools
+that engines share always do so, because their checksums need it (``checksums``).
 """
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
@@ -20,12 +22,16 @@ from umbp.backends.base import (
     TransferOutcome,
     TransferPart,
 )
+from umbp.backends.block_access import BlockAccess
 from umbp.backends.copying.layouts import check_parts
 from umbp.backends.job_runner import AnnounceJob, TransferKind
+from umbp.backends.mori.checksums import WrongObjects
 from umbp.backends.mori.client import Moved
 from umbp.backends.mori.columns import GroupColumns
 from umbp.backends.mori.library import MoriLibrary, host_memory
 from umbp.backends.mori.options import uses_bounce_buffer
+
+logger = logging.getLogger(__name__)
 
 
 class ObjectClient(Protocol):
@@ -47,6 +53,7 @@ class GroupBatch:
     client: ObjectClient
     names: Sequence[str]
     part: TransferPart
+    access: BlockAccess = attrs.Factory(BlockAccess)
 
 
 class Transfers(Protocol):
@@ -78,7 +85,10 @@ class Transfers(Protocol):
 
 @attrs.frozen
 class DirectTransfers:
-    """Lets MORI copy directly from and to the GPU KV cache, without a buffer."""
+    """Lets MORI copy directly from and to the GPU KV cache, without a buffer.
+
+    It ignores ``GroupBatch.access``, so the blocks of its jobs must never be taken back.
+    """
 
     _memory: KVMemory
     _columns: Mapping[int, GroupColumns]
@@ -125,19 +135,42 @@ def open_transfers(
     return BouncedTransfers(memory, thread_count, host_memory)
 
 
-def move_job(  # noqa: PLR0913 - the last one is optional
+def open_checked_transfers(
+    memory: KVMemory,
+    wrong: WrongObjects,
+    *,
+    reaches_device: bool,
+    device_staging: bool | None,
+    thread_count: int,
+) -> Transfers:
+    """Returns ``BouncedTransfers`` that add and check checksums, whatever ``device_staging`` is."""
+    if device_staging is False:
+        logger.warning(
+            "option device_staging is false, but this backend needs bounce buffers to check each "
+            "block; remove the option"
+        )
+    from umbp.backends.mori.bounced import BouncedTransfers
+
+    return BouncedTransfers(
+        memory, thread_count, host_memory, reaches_device=reaches_device, wrong=wrong
+    )
+
+
+def move_job(  # noqa: PLR0913 - the last two are named
     kind: TransferKind,
     job: TransferJob,
     client: ObjectClient,
     columns: Mapping[int, GroupColumns],
     transfers: Transfers,
-    announce: AnnounceJob | None = None,
+    *,
+    access: BlockAccess,
+    announce: AnnounceJob | None,
 ) -> JobResult:
     """Checks a job's block ids, then loads or stores its objects. Returns the job's result."""
     check_parts(job, {index: group.layout for index, group in columns.items()})
     sizes = [columns[part.group_index].object_bytes for part in job.parts]
     batches = [
-        GroupBatch(client, client.names(part.keys, object_bytes), part)
+        GroupBatch(client, client.names(part.keys, object_bytes), part, access)
         for part, object_bytes in zip(job.parts, sizes, strict=True)
     ]
     is_load = kind is TransferKind.LOAD

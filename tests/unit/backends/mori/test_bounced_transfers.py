@@ -17,6 +17,7 @@ import pytest
 from fake_gpu import FakeGpu, Pace
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from waiting import until
 
 from umbp.backends.base import KVMemory, TransferPart
 from umbp.backends.mori import bounce_rings, bounced
@@ -291,6 +292,31 @@ def test_a_load_does_not_wait_for_the_buffers_of_a_store(two_in_a_slot: None) ->
 
     rig.client.on_call = call
     assert rig.store(["long"], [0]) == Moved(1, ())
+
+
+@pytest.mark.parametrize("kind", ["store", "load"])
+@pytest.mark.parametrize("reaches_device", [False, True])
+def test_blocks_that_are_taken_back_during_a_call_are_left_alone(
+    late_streams, kind, reaches_device
+):
+    rig = open_rig(reaches_device=reaches_device)
+    old = [rig.kv.fill(0, block, block) for block in range(BLOCK_COUNT)]
+    if kind == "load":
+        rig.store(NAMES, range(BLOCK_COUNT))
+    batch = GroupBatch(rig.client, NAMES, rig.part(range(BLOCK_COUNT)))
+    calls, new = itertools.count(), []
+    rig.transfers._run_together = lambda work: work[0]()  # Others could finish meanwhile.
+
+    def hang(*_):
+        if next(calls) == 1:
+            until(batch.access.revoke)
+            new.extend(rig.kv.fill(0, block, 100 + block) for block in range(BLOCK_COUNT))
+
+    rig.client.on_call = hang
+    with pytest.raises(BackendError, match="has lost its blocks"):
+        getattr(rig.transfers, kind)([batch])
+    assert [rig.kv.read(0, block) for block in range(BLOCK_COUNT)] == new
+    assert all(rig.client.objects.get(name, kv) == kv for name, kv in zip(NAMES, old, strict=True))
 
 
 # -- failures ----------------------------------------------------------------------------------

@@ -338,39 +338,18 @@ def test_device_memory_without_a_device_is_refused(monkeypatch: pytest.MonkeyPat
 
 
 class LeasedRig:
-    """A client of a shared pool whose gets take a set time."""
+    """A client of a shared pool."""
 
-    def __init__(self, get_takes_s: float = 0.0, blocks: int = BLOCKS) -> None:
-        self.now_s = 0.0
-        self.get_takes_s = get_takes_s
-        config = pool_config(LIBRARY, PLAN)
-        self.client = MoriClient(
-            LIBRARY, config, put_retries=1, read_lease_ms=500, clock=lambda: self.now_s
-        )
+    def __init__(self) -> None:
+        self.client = MoriClient(LIBRARY, pool_config(LIBRARY, PLAN), put_retries=1, is_shared=True)
         self.mori: FakeMori = self.client._native
-        self.memory = np.zeros((RANGES, blocks, RANGE_BYTES), dtype=np.uint8)
-        get = self.mori.batch_get_ranges_into_ptr
-
-        def slow_get(*arguments: Any) -> list[bool]:
-            self.now_s += self.get_takes_s
-            return get(*arguments)
-
-        self.mori.batch_get_ranges_into_ptr = slow_get  # type: ignore[method-assign]
+        self.memory = np.zeros((RANGES, BLOCKS, RANGE_BYTES), dtype=np.uint8)
 
     def store(self, block_ids: Sequence[int]) -> Moved:
         return self.client.store(names(block_ids), columns(self.memory), ids(block_ids))
 
     def load(self, block_ids: Sequence[int]) -> Moved:
         return self.client.load(names(block_ids), columns(self.memory), ids(block_ids))
-
-
-@pytest.mark.parametrize(("get_takes_s", "failed"), [(0.499, ()), (0.5, (0, 1))])
-def test_a_get_that_takes_as_long_as_the_lease_has_failed(
-    get_takes_s: float, failed: tuple[int, ...]
-) -> None:
-    rig = LeasedRig(get_takes_s)
-    assert rig.store([0, 1]) == Moved(2, ())
-    assert rig.load([0, 1]).failed == failed
 
 
 def test_a_leased_get_is_cut_by_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -422,7 +401,7 @@ def test_memory_is_shared_as_what_it_is() -> None:
 def test_a_node_s_client_is_destroyed_when_it_is_closed_and_not_when_it_is_abandoned() -> None:
     for is_kept in (False, True):
         config = pool_config(LIBRARY, PLAN)
-        client = MoriClient(LIBRARY, config, put_retries=1, read_lease_ms=500, master="m:1")
+        client = MoriClient(LIBRARY, config, put_retries=1, is_shared=True, master="m:1")
         native = weakref.ref(client._native)
         if is_kept:
             client.abandon()
@@ -438,4 +417,4 @@ def test_a_master_that_does_not_take_a_node_is_named() -> None:
     config = pool_config(LIBRARY, PLAN)
     config.dram.capacity_bytes = 1 << 50
     with pytest.raises(BackendUnavailable, match="could not join the master at m:1"):
-        MoriClient(LIBRARY, config, put_retries=1, read_lease_ms=500, master="m:1")
+        MoriClient(LIBRARY, config, put_retries=1, is_shared=True, master="m:1")

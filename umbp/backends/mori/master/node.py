@@ -15,7 +15,6 @@ How umbp works around problems of MORI 1.2.4:
 """
 
 import logging
-import math
 import os
 import secrets
 import socket
@@ -26,10 +25,10 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.base import WorkerSite
+from umbp.backends.mori.checksums import CHECKSUM_ROOM_BYTES, NAME_PREFIX
 from umbp.backends.mori.client import MoriClient
 from umbp.backends.mori.library import READ_LEASE_VARIABLE, MoriLibrary, parse_read_lease_ms
 from umbp.backends.mori.master.address import PORT_MAX, MasterAddress, Presence, bind_error
-from umbp.backends.mori.master.checksums import NAME_PREFIX
 from umbp.backends.mori.master.options import SCRATCH_BYTES, DistributedOptions
 from umbp.backends.mori.master.rdma import usable_devices
 from umbp.backends.mori.pages import WASTE_MAX, choose_page_bytes, pages_of
@@ -44,9 +43,6 @@ logger = logging.getLogger(__name__)
 READ_LEASE_MS: Final = 5000
 """How long a load protects its objects from eviction, unless ``UMBP_DRAM_READ_LEASE_MS`` is set.
 This is longer than MORI's default, because a get that takes longer may fail its checksum."""
-
-CHECKSUM_ROOM_BYTES: Final = 64
-"""What each page gets for a checksum, so that no object needs another page. A whole cache line."""
 
 _GREETING_TIMEOUT_S: Final = 0.5
 _NAME_CHARS_MAX: Final = 200
@@ -274,7 +270,7 @@ def _client_of(
         library,
         config,
         put_retries=options.put_retries,
-        read_lease_ms=math.inf,  # The lease of another node is unknown, and checksums decide.
+        is_shared=True,
         master=str(options.master()),
         owner=owner,
     )

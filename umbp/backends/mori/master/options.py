@@ -7,7 +7,11 @@ import attrs
 
 from umbp.backends.host.options import PoolOptions, dedup_option
 from umbp.backends.mori.master.address import PORT_MAX, MasterAddress, parse_master_address
-from umbp.backends.mori.options import device_staging_option, log_level_option, put_retries_option
+from umbp.backends.mori.options import (
+    log_level_option,
+    put_retries_option,
+    unused_device_staging_option,
+)
 from umbp.errors import ConfigError
 from umbp.options import REQUIRED, format_size, option
 
@@ -84,7 +88,7 @@ class DistributedOptions(PoolOptions):
         unit="ms",
         minimum=100,
     )
-    device_staging: bool | None = device_staging_option()
+    device_staging: bool | None = unused_device_staging_option()
     put_retries: int = put_retries_option()
     log_level: str | None = log_level_option()
 

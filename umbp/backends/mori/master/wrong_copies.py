@@ -8,8 +8,6 @@ worker tries again, and neither loads nor refreshes the object meanwhile.
 """
 
 import contextlib
-import logging
-import threading
 import time
 from collections.abc import Callable, Sequence
 from itertools import compress
@@ -17,12 +15,10 @@ from typing import Final
 
 import attrs
 
+from umbp.backends.mori.checksums import WrongObjects
 from umbp.backends.mori.master.locations import other_holders
 from umbp.backends.mori.rpc import RpcChannel
 from umbp.errors import BackendUnavailable
-from umbp.utils.failure_log import FailureLog
-
-logger = logging.getLogger(__name__)
 
 GIVE_UP_S: Final = 120.0
 """How long a worker tries to remove an object. The next load that fails begins again."""
@@ -32,49 +28,34 @@ GIVE_UP_S: Final = 120.0
 class _Removal:
     """The removal of one object. ``holders`` has the addresses of nodes that may still have it."""
 
-    give_up_s: float
     holders: set[str]
     knows_others: bool = False
 
 
-class WrongCopies:
+class WrongCopies(WrongObjects):
     """Tracks the objects that have failed their checksum, and evicts them from all nodes.
 
     Attributes:
         own_address: The address of this node's peer service. Set it before the first load.
-        count: How many objects have failed their checksum.
     """
 
     def __init__(self, node_id: str, clock: Callable[[], float] = time.monotonic) -> None:
+        super().__init__(GIVE_UP_S, clock)
         self.own_address = ""
-        self.count = 0
         self._node_id = node_id
-        self._clock = clock
-        self._lock = threading.Lock()
         self._open: dict[str, _Removal] = {}
-        self._log = FailureLog(logger, "MORI has returned wrong bytes", clock)
-
-    def __contains__(self, name: str) -> bool:
-        removal = self._open.get(name)
-        return removal is not None and self._clock() < removal.give_up_s
 
     def add(self, names: Sequence[str]) -> None:
         """Evicts this node's copies of objects with a wrong checksum, and lists them for removal.
 
         ``remove`` later evicts the copies that are left, on all nodes.
         """
-        self._log.note(
-            f"{len(names)} objects do not match their checksums; vLLM recomputes this KV, and "
-            "umbp removes the objects"
-        )
         gone = _evict(self.own_address, names)
-        now_s = self._clock()
         with self._lock:
-            self.count += len(names)
-            self._forget_late(now_s)
+            super().add(names)
+            self._forget_late()
             for name in names:
-                here = set() if name in gone else {self.own_address}
-                self._open[name] = _Removal(now_s + GIVE_UP_S, here)
+                self._open[name] = _Removal(set() if name in gone else {self.own_address})
 
     def remove(self, master: RpcChannel, exists: Callable[[Sequence[str]], list[bool]]) -> None:
         """Asks each node to evict its copies of the objects with a wrong checksum. May block.
@@ -82,7 +63,7 @@ class WrongCopies:
         It forgets the objects that are gone or overdue. ``exists`` must not count as a use.
         """
         with self._lock:
-            self._forget_late(self._clock())
+            self._forget_late()
             removals = dict(self._open)
         if not removals:
             return
@@ -103,9 +84,10 @@ class WrongCopies:
             for name, removal in removals.items():
                 if self._open.get(name) is removal and not (name in left and removal.holders):
                     del self._open[name]
+                    self.forget([name])
 
-    def _forget_late(self, now_s: float) -> None:
-        self._open = {name: one for name, one in self._open.items() if now_s < one.give_up_s}
+    def _forget_late(self) -> None:
+        self._open = {name: one for name, one in self._open.items() if name in self}
 
 
 def _evict(address: str, names: Sequence[str]) -> set[str]:

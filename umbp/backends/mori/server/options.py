@@ -5,7 +5,11 @@ import attrs
 
 from umbp.backends.host.options import dedup_option, queue_limit_option, transfer_threads_option
 from umbp.backends.mori.library import DEFAULT_READ_LEASE_MS
-from umbp.backends.mori.options import device_staging_option, log_level_option, put_retries_option
+from umbp.backends.mori.options import (
+    log_level_option,
+    put_retries_option,
+    unused_device_staging_option,
+)
 from umbp.backends.mori.server.address import ServerAddress, parse_address
 from umbp.backends.mori.server.facts import ServerFacts
 from umbp.errors import ConfigError
@@ -18,7 +22,7 @@ class StandaloneOptions:
 
     address: str = option(
         "",
-        help="Where the server listens: unix:///absolute/path.grpc.sock. Default: "
+        help="Where the server listens: unix:///absolute/path. Default: "
         "umbp-UID/server.grpc.sock in the system's folder for temporary files.",
     )
     auto_start: bool = option(
@@ -35,9 +39,9 @@ class StandaloneOptions:
     )
     read_lease_ms: int = option(
         DEFAULT_READ_LEASE_MS,
-        help="The server keeps a block for this long after an engine starts to load it. A load "
-        "fails if one of its calls to the server takes this long. The value must not exceed the "
-        "one that the server was started with.",
+        help="The server keeps a block for this long after an engine starts to load it. With "
+        "auto_start, a new server gets this value. Otherwise, set it only for a server that you "
+        "have started without `umbp serve` in another container.",
         unit="ms",
         minimum=1,
         maximum=600_000,
@@ -50,7 +54,7 @@ class StandaloneOptions:
     )
     transfer_threads: int = transfer_threads_option()
     queue_limit: int = queue_limit_option()
-    device_staging: bool | None = device_staging_option()
+    device_staging: bool | None = unused_device_staging_option()
     put_retries: int = put_retries_option()
     dedup_tp_replicated_kv: bool = dedup_option()
     log_level: str | None = log_level_option(" With auto_start, also for the server.")

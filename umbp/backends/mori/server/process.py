@@ -26,6 +26,7 @@ from umbp.backends.host import huge_pages
 from umbp.backends.host.limits import memory_limits
 from umbp.backends.host.servers import detached
 from umbp.backends.lookup.sockets import lock_file
+from umbp.backends.mori.checksums import CHECKSUM_ROOM_BYTES
 from umbp.backends.mori.child_process import (
     ChildProcess,
     add_library_directories,
@@ -33,6 +34,7 @@ from umbp.backends.mori.child_process import (
     open_log,
 )
 from umbp.backends.mori.client import MoriClient, server_config
+from umbp.backends.mori.core_dumps import undumped_program
 from umbp.backends.mori.library import (
     READ_LEASE_VARIABLE,
     MoriLibrary,
@@ -53,7 +55,8 @@ from umbp.utils.timeouts import wait_until_solved
 
 _METRICS_PORT_VARIABLE: Final = "UMBP_STANDALONE_METRICS_PORT"
 _WATCH: Final = (sys.executable, "-I", "-S", watch.__file__)
-_CAPACITY_BYTES_MIN: Final = 64 << 10
+_PAGE_BYTES: Final = 64 << 10
+_CAPACITY_BYTES_MIN: Final = _PAGE_BYTES + CHECKSUM_ROOM_BYTES
 
 
 @attrs.frozen(kw_only=True)
@@ -63,7 +66,7 @@ class ServerSettings:
     Attributes:
         high_watermark: Eviction starts when this share of the pool is in use. The rest of the pool
             must have room for one object.
-        page_size_bytes: Size of a page. An object takes whole pages. None: MORI's default, 64 KiB.
+        page_size_bytes: How much KV a page holds. An object takes whole pages. None: 64 KiB.
     """
 
     address: ServerAddress
@@ -147,8 +150,8 @@ def server_environment(
         result[facts.HUGE_PAGES_VARIABLE] = "1"
         result["UMBP_DRAM_HUGEPAGE_SIZE"] = str(huge_pages.PAGE_BYTES)
         result["UMBP_DRAM_PREFAULT"] = "1"  # A page that Linux refuses later would kill the server.
-    if settings.page_size_bytes is not None:
-        result["UMBP_EMBEDDED_DRAM_PAGE_SIZE"] = str(settings.page_size_bytes)
+    page_bytes = (settings.page_size_bytes or _PAGE_BYTES) + CHECKSUM_ROOM_BYTES
+    result["UMBP_EMBEDDED_DRAM_PAGE_SIZE"] = str(page_bytes)
     if settings.log_level is not None:
         result["MORI_UMBP_LOG_LEVEL"] = settings.log_level
     result = program_environment(inherited, result, what="the server")
@@ -280,7 +283,7 @@ def server_read_lease_ms(address: ServerAddress) -> int | None:
 def shake_hands(library: MoriLibrary, address: ServerAddress, timeout_ms: int) -> None:
     """Raises ``BackendUnavailable`` unless a MORI server answers at this address."""
     config = server_config(library, str(address), timeout_ms=timeout_ms)
-    MoriClient(library, config, put_retries=0, read_lease_ms=timeout_ms).close()
+    MoriClient(library, config, put_retries=0, is_shared=True).close()
 
 
 def _clear_address(settings: ServerSettings) -> None:
@@ -301,4 +304,5 @@ def _command(settings: ServerSettings) -> tuple[list[str], dict[str, str]]:
     load_mori(settings.log_level)
     directories = runtime_directories()
     environment = server_environment(settings, os.environ, directories)
-    return [str(server_binary(facts.PROGRAM)), str(settings.address)], environment
+    command = [str(server_binary(facts.PROGRAM)), str(settings.address)]
+    return undumped_program(command), environment
