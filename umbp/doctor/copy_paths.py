@@ -22,9 +22,9 @@ import torch
 from umbp.backends.base import Backend, TransferJob, TransferOutcome, WorkerPool, WorkerSite
 from umbp.backends.copying.gather import Rows
 from umbp.backends.copying.torch_rows import TorchRows
+from umbp.backends.embedded import EmbeddedBackend
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.layered import Cut, PinObjects
-from umbp.backends.mori.options import MoriBackend
 from umbp.backends.mori.server.facts import DEFAULT_CAPACITY_BYTES
 from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.backends.mori.server.process import ServerProcess, ServerSettings
@@ -57,7 +57,7 @@ def examine(raw: Mapping[str, Any], device: torch.device) -> Iterator[Finding]:
         yield warn("PyTorch sees no GPU, so the check uses host memory")
     yield _judge("torch", _with_kernel(kv, TorchRows))
     yield _judge(connector.backend, _with_backend(kv, backend, options))
-    if issubclass(backend, MoriBackend) and device.type == "cuda":
+    if issubclass(backend, EmbeddedBackend) and device.type == "cuda":
         other = attrs.evolve(options, device_staging=not backend.stages_kv(options))
         name = f"{connector.backend} with device_staging {json.dumps(other.device_staging)}"
         yield _judge(name, _with_backend(kv, backend, other), "keep option device_staging as it is")

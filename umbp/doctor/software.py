@@ -103,13 +103,6 @@ def hip_runtime(host: Host, plan: EnginePlan) -> Finding:
     library, count = values["hip_library"], values["hip_devices"]
     what = f"{library or 'not found'}, sees {count if count is not None else 'no'} GPUs"
     there = len(gpu_nodes(host))
-    is_cpu = values["stand_in"] or not there
-    is_direct = plan.backend_name == "standalone" and plan.option("device_staging") is False
-    if is_direct and is_cpu and not count:
-        return fail(
-            f"{what}, and the server can only copy KV from GPUs",
-            "remove option device_staging",
-        )
     if values["stand_in"]:
         return warn(
             f"{library} is the stand-in for tests",

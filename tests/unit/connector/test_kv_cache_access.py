@@ -44,13 +44,13 @@ def platform(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
         ({"backend": "memory"}, "IN_PROCESS"),
         (EMBEDDED, "REGISTERS"),
         (DISTRIBUTED, "REGISTERS"),
-        (STANDALONE, "LEGACY_IPC"),
+        (STANDALONE, "IN_PROCESS"),
     ],
 )
 def test_a_backend_that_stages_kv_is_in_process(
     raw: dict[str, Any], direct: str, platform: str
 ) -> None:
-    is_staged = platform == "cuda" or raw is STANDALONE
+    is_staged = platform == "cuda"
     assert kv_cache_access(raw) == ("IN_PROCESS" if is_staged else direct)
     if raw.get("backend", "memory") != "memory":
         assert kv_cache_access({**raw, "device_staging": False}) == direct
@@ -114,7 +114,6 @@ def test_vllm_turns_its_extensible_cache_off_where_the_backend_cannot_use_it(
     monkeypatch.setattr(type(current_platform), "is_cuda_alike", lambda _: True)
     monkeypatch.setattr(type(current_platform), "is_rocm", lambda _: platform == "rocm")
     VllmConfig._resolve_extensible_kv_cache(config)
-    is_direct = raw["backend"] != "memory" and not staging
-    is_off = is_direct and (raw["backend"] == "standalone" or platform == "rocm")
+    is_off = raw["backend"] == "embedded" and not staging and platform == "rocm"
     assert cache.enable_extensible_kv_cache is not is_off
     assert UMBPConnector.kv_cache_access(transfer) is transfer.kv_cache_access()

@@ -179,20 +179,12 @@ def test_hip_runtime(host: FakeHost) -> None:
     values = {"mori": "1.2.4", "hip_devices": 0, "hip_library": "/lib/hip.so", "stand_in": False}
     host.library = Probed(values)
     assert_found(found("HIP runtime", host), "ok", "/lib/hip.so, sees 0 GPUs")
-    outcome = found("HIP runtime", host, {"backend": "standalone", "device_staging": False})
-    assert_found(outcome, "fail", "/lib/hip.so, sees 0 GPUs", "remove option device_staging")
     host.add_gpu("0000:01:00.0", 0)
     assert_found(found("HIP runtime", host), "fail", "and this machine has 1", "/dev/kfd")
     host.library = Probed(values | {"hip_devices": 1})
     assert_found(found("HIP runtime", host), "ok", "sees 1 GPUs")
     host.library = Probed(values | {"stand_in": True})
     assert_found(found("HIP runtime", host), "warn", "stand-in for tests", "LD_LIBRARY_PATH")
-    host.library = Probed(values | {"stand_in": True, "hip_devices": 0})
-    assert_found(
-        found("HIP runtime", host, {"backend": "standalone", "device_staging": False}),
-        "fail",
-        "from GPUs",
-    )
 
 
 # ---------------------------------------------------------------- memory
