@@ -35,12 +35,12 @@ def test_a_prompt_is_restored_from_its_checkpoint(options, length):
 def test_with_batch_invariance_a_restore_ends_where_vllms_own_hit_ends(length):
     """vLLM leaves two tokens, because a single one would run on the kernels of decoding."""
     begins = []
-    for role in ("kv_producer", "kv_both"):
-        engine = start(ModelKind.HYBRID, checkpoint_tokens=2, aligned_tokens=2, kv_role=role)
+    for loads in (False, True):
+        engine = start(ModelKind.HYBRID, checkpoint_tokens=2, aligned_tokens=2, enable_lookup=loads)
         prompt = text(length, 1)
         serve(engine, prompt[:-4])
         serve(engine, prompt)
-        if role == "kv_both":
+        if loads:
             engine.forget()
         begins.append(serve(engine, prompt)[0])
     own, restored = begins

@@ -115,11 +115,6 @@ def the_option_turns_lookups_off(site):
     site.start(enable_lookup=False).store().serve()
 
 
-@gives("lookups_off")
-def a_producer(site):
-    site.start(kv_role="kv_producer").store().serve()
-
-
 @gives("foreign_scheduler")
 def a_foreign_scheduler_with_fault_tolerance(site):
     site.start(has_foreign_scheduler=True, has_fault_tolerance=True).serve()

@@ -103,8 +103,8 @@ def test_a_shared_pool_or_a_disk_below_the_kv_caches_gets_a_warning(
 
 @pytest.mark.slow
 def test_a_shared_pool_that_serves_only_other_engines_gets_no_warning(rig_folder, caplog):
-    options = SHARED | {"capacity_bytes": 1}
-    assert not lasting_warnings(rig_folder, caplog, options, role="kv_producer")[0]
+    options = SHARED | {"capacity_bytes": 1, "enable_lookup": False}
+    assert not lasting_warnings(rig_folder, caplog, options)[0]
 
 
 def test_an_integrated_gpu_is_not_advised_a_larger_pool(rig_folder, caplog, monkeypatch):

@@ -48,6 +48,7 @@ def test_a_deferred_store_takes_no_block_that_a_failed_step_has_filled_again():
             lazy_offload=True,
             max_tokens=64,
             kv_role="kv_producer",
+            enable_lookup=False,
         ),
         features="aborts failed_steps squeezes",
         actions="refill:0",
@@ -78,6 +79,7 @@ def test_a_request_that_preempts_itself_for_ever_in_vllm_alone_is_no_finding():
             max_tokens=64,
             match_unit=4,
             kv_role="kv_producer",
+            enable_lookup=False,
         ),
         copy_s=0.003,
         arrival_s=0.003,
@@ -216,6 +218,7 @@ def test_a_hybrid_that_only_stores_may_compute_its_system_prompt_twice():
             step_tokens=33,
             transfer_polling=True,
             kv_role="kv_producer",
+            enable_lookup=False,
         ),
         step_s=1.0,
         lookup_s=0.008,
@@ -273,7 +276,7 @@ def test_a_request_whose_hit_is_evicted_while_it_waits_still_has_something_to_lo
 def test_a_block_that_the_same_step_evicts_and_fills_again_does_not_count_as_kept():
     scenario = Scenario(
         options=EngineOptions(
-            kind=ModelKind.HYBRID, step_tokens=96, max_loras=2, kv_role="kv_producer"
+            kind=ModelKind.HYBRID, step_tokens=96, max_loras=2, enable_lookup=False
         ),
         adapters=3,
         seed=546001003127,

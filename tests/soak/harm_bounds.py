@@ -155,7 +155,7 @@ def loads_ahead(both: Comparison) -> Bound:
 def tokens_computed(both: Comparison) -> Bound | None:
     """Every lookup is in time, so a stored conversation computes only its last block."""
     options = both.scenario.options
-    if options.kv_role == "kv_producer":
+    if not options.enable_lookup:
         return None
     model = model_of(both.scenario)
     sizes = [one.block_tokens for one in model.groups if one.is_state]
@@ -193,7 +193,7 @@ def blocks_in_use(both: Comparison) -> Bound | None:
     if both.loads_whole_prompts:
         return None
     options = both.scenario.options
-    restores_all = both.scenario.traffic.stored_percent == 100 and options.kv_role != "kv_producer"
+    restores_all = both.scenario.traffic.stored_percent == 100 and options.enable_lookup
     if not (restores_all or options.kind in (ModelKind.DENSE, ModelKind.LATENT)):
         return None
     spare = both.ours.most_holders * SHORT_PREFIX_TOKENS // both.ours.block_tokens

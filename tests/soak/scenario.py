@@ -24,7 +24,7 @@ def may_transfer(options: EngineOptions) -> bool:
 
 def may_restore(options: EngineOptions) -> bool:
     """Whether the engine loads what it has stored itself."""
-    return options.enable_lookup and options.kv_role == "kv_both" and may_transfer(options)
+    return options.enable_lookup and options.kv_role != "kv_consumer" and may_transfer(options)
 
 
 class Feature(enum.Enum):

@@ -138,7 +138,7 @@ def test_a_family_lacks_only_the_traits_that_cannot_run_or_mean_nothing():
 
 
 def test_a_scenario_without_a_restore_meets_no_feature_of_restores():
-    scenario = with_fields(plain("dense"), {"has_kv_events": True, "kv_role": "kv_producer"})
+    scenario = with_fields(plain("dense"), {"has_kv_events": True, "kv_role": "kv_consumer"})
     scenario = attrs.evolve(scenario, features="aborts")
-    assert pairs_of(scenario, has_restored=False) == [("dense", "a producer")]
+    assert pairs_of(scenario, has_restored=False) == [("dense", "a consumer")]
     assert ("dense", "KV events") in pairs_of(scenario, has_restored=True)

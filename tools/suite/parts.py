@@ -70,6 +70,7 @@ MORI_ON_NEWEST: Final = (
     "tests/e2e/test_engine_distributed.py",
     ONE_RESTORE,
     "tests/e2e/test_engine_standalone.py",
+    "tests/e2e/test_moriio.py",
     # The oldest vLLM lacks some of their families.
     "tests/e2e/test_hybrid_restore.py",
     "tests/e2e/test_hybrid_scheduling.py",

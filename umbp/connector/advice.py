@@ -47,7 +47,6 @@ class Launch:
         is_lasting: Whether other or later engines may find this engine's KV.
         lmcache_variables: The variables that configure LMCache, if the engine does not run it.
         keeps_request_ids: Whether vLLM uses a client's id for a request, and adds nothing to it.
-        failure_policy: vLLM's ``kv_load_failure_policy``, if umbp should change it but cannot.
         stray_options: umbp's options beside the ``connectors`` of a ``MultiConnector``.
         has_foreign_scheduler: Whether ``--scheduler-cls`` is not derived from vLLM's class.
         has_other_connector: Whether a ``MultiConnector`` has another connector beside this one.
@@ -71,7 +70,6 @@ class Launch:
     keeps_request_ids: bool = False
     hash_algorithm: str = "sha256"
     role: str = "kv_both"
-    failure_policy: str = "recompute"
     stray_options: Sequence[str] = ()
     has_foreign_scheduler: bool = False
     has_fault_tolerance: bool = False
@@ -174,20 +172,10 @@ def _hashes(launch: Launch) -> Advice | None:
 
 
 def _role(launch: Launch) -> Advice | None:
-    if launch.role == "kv_both" or launch.is_lasting:
+    if launch.role != "kv_consumer" or launch.is_lasting:
         return None
     return Advice(
         f"kv_role is {launch.role!r}, so umbp restores nothing", 'set "kv_role": "kv_both"'
-    )
-
-
-def _failure_policy(launch: Launch) -> Advice | None:
-    if launch.failure_policy == "recompute":
-        return None
-    return Advice(
-        f"kv_load_failure_policy is {launch.failure_policy!r}: a request whose stored KV cannot "
-        "be loaded ends with an error",
-        'set "kv_load_failure_policy": "recompute" beside "kv_connector": "MultiConnector"',
     )
 
 
@@ -273,7 +261,6 @@ RULES: Final[Mapping[str, Callable[[Launch], Advice | None]]] = {
     "request ids": _request_ids,
     "block hashes": _hashes,
     "kv_role": _role,
-    "failure policy": _failure_policy,
     "MultiConnector": _stray_options,
     "scheduler": _scheduler,
     "load mode": _load_mode,

@@ -54,15 +54,17 @@ from umbp.connector.start.config import (
 from umbp.connector.start.hosts import host_of_worker
 from umbp.connector.start.integrated_gpu import check_integrated_gpu
 from umbp.connector.start.preflight import check_engine
-from umbp.connector.start.support import warn_of_random_hashes
+from umbp.connector.start.support import warn_of_random_hashes, why_steps_are_final
 from umbp.connector.vllm_compat.calls import wrap_calls
 from umbp.connector.vllm_compat.engine import unwrap_config_errors
 from umbp.connector.vllm_compat.heads import head_copies
 from umbp.connector.vllm_compat.hooks import check_hooks
 from umbp.connector.vllm_compat.idle_steps import IdleSteps
 from umbp.connector.vllm_compat.last_steps import store_before_shutdown
+from umbp.connector.vllm_compat.listed import engine_config
 from umbp.connector.vllm_compat.lora import check_adapter_hashes
 from umbp.connector.vllm_compat.nodes import promise_fingerprints
+from umbp.connector.vllm_compat.other_connectors import beside_other_connectors
 from umbp.connector.vllm_compat.pauses import VllmPause
 from umbp.connector.vllm_compat.pipeline import is_before_last_pp_rank, late_state_tokens
 from umbp.connector.vllm_compat.prompt_ids import guard_chat_template
@@ -132,9 +134,9 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             self._spans = open_spans(vllm_config.observability_config.otlp_traces_endpoint)
             advise_new_name(vllm_config.kv_transfer_config)
             # By default, vLLM fails a request whose load fails. vLLM's scheduler reads this policy
-            # later. A ``MultiConnector`` has its own policy, which umbp cannot change.
+            # later.
             if not config.options.keep_load_failure_policy:
-                vllm_config.kv_transfer_config.kv_load_failure_policy = "recompute"
+                engine_config(vllm_config).kv_transfer_config.kv_load_failure_policy = "recompute"
             if self._is_lasting:
                 warn_of_random_hashes(vllm_config)
             self._report_files = open_reports(config, keyspace, self.manifest)
@@ -271,7 +273,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         result until that has run, so loads wait for the GPU instead. See ``frees_wait_for_steps``.
         """
         has_drafter = self._vllm_config.speculative_config is not None
-        return self._kv_transfer_config.is_kv_consumer and not has_drafter
+        return self._config.options.enable_lookup and not has_drafter
 
     @property
     def supports_transfer_polling(self) -> bool:
@@ -300,6 +302,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         pause = self._patches.enter_context(contextlib.closing(VllmPause()))
         self.scheduler_side.bind(rules, kv_cache_manager.block_pool, scheduler, local_hits, pause)
         self._patches.enter_context(watch_steps(self.scheduler_side, self, kv_cache_manager))
+        can_undo = why_steps_are_final(self._vllm_config, self._kv_cache_config) is None
+        self._patches.enter_context(beside_other_connectors(self._loads, can_undo_steps=can_undo))
         self._patches.enter_context(wrap_calls(calling_executor()))
         if self._is_lasting:
             self._patches.enter_context(store_before_shutdown(self.scheduler_side))
@@ -322,6 +326,10 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             self._kv_events,
             disk_tokens=self._disk_tokens,
         )
+
+    def _loads(self, request_id: str) -> bool:
+        loads = self.scheduler_side.core.parked_loads.values()
+        return any(one.request_id == request_id for one in loads)
 
     def on_new_request(self, request: Any) -> None:
         """Registers a new request with umbp's core, which tracks it until it ends."""

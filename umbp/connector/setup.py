@@ -120,7 +120,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         pool_blocks=pool.exclusive,
     )
     lookups = None
-    if options.enable_lookup and transfer.is_kv_consumer:
+    if options.enable_lookup:
         lookups = (open_lookup or _open_lookup)(config, keyspace)
     shared_epoch = open_epoch(config, keyspace.namespace)
     epoch = _first_epoch(config, shared_epoch)

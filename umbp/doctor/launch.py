@@ -51,7 +51,6 @@ def engine_warnings(host: Host, plan: EnginePlan) -> dict[str, Finding]:
 def _launch(host: Host, plan: EnginePlan) -> Launch:
     flags, whole = plan.file.flags, plan.file.transfer
     size, scheduler = flags.get("kv-offloading-size"), flags.get("scheduler-cls")
-    keeps_policy = plan.checked is not None and plan.checked.options.keep_load_failure_policy
     launch = Launch(
         environment=host.environment,
         # Only vLLM's YAML file shows that a flag is missing.
@@ -66,7 +65,6 @@ def _launch(host: Host, plan: EnginePlan) -> Launch:
         has_rust_frontend=_number(host.environment.get("VLLM_USE_RUST_FRONTEND")) > 0,
         keeps_request_ids=_number(host.environment.get(_KEEPS_IDS)) > 0,
         hash_algorithm=plan.hash_algorithm,
-        failure_policy="recompute" if keeps_policy else plan.failure_policy,
         has_foreign_scheduler=bool(
             scheduler and host.probe(f"{SCHEDULER}{scheduler}").values.get("is_foreign")
         ),

@@ -251,12 +251,10 @@ def read_plan(  # noqa: PLR0913 - keyword-only
     except UmbpError as error:
         checked = None
         problem = " ".join(str(error).split())
-    # umbp sets kv_load_failure_policy, except in a ``MultiConnector`` or if told to keep it.
     is_kept = checked is not None and checked.options.keep_load_failure_policy
-    is_set = config.get("kv_connector") != SEVERAL and not is_kept
     return EnginePlan(
         transfer=transfer,
-        failure_policy="recompute" if is_set else config.get("kv_load_failure_policy", "fail"),
+        failure_policy=config.get("kv_load_failure_policy", "fail") if is_kept else "recompute",
         raw=translation.options,
         translation=translation,
         ranks=ranks,

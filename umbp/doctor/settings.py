@@ -18,7 +18,6 @@ _EXPANDABLE: Final = "expandable_segments:True"
 _PLUGINS: Final = "VLLM_PLUGINS"
 _PLUGIN: Final = "umbp"
 """The name of the entry point in pyproject.toml."""
-_ROLES: Final = {"kv_producer": "loads nothing", "kv_consumer": "stores nothing"}
 _NO_TRANSFER: Final = skip("not given: pass all of --kv-transfer-config")
 
 
@@ -89,15 +88,15 @@ def lookups(_: Host, plan: EnginePlan) -> Finding:
 
 
 def role(_: Host, plan: EnginePlan) -> Finding:
-    """Checks that the engine stores and loads KV. If engines share the pool, either is enough."""
+    """Checks that the engine stores KV, unless it shares the pool with others."""
     if plan.transfer is None:
         return _NO_TRANSFER
     given = plan.transfer.get("kv_role")
-    if given == "kv_both":
+    if given in ("kv_both", "kv_producer"):
         return ok(given)
     advice = 'set "kv_role": "kv_both"'
-    if isinstance(given, str) and given in _ROLES:
-        what = f"{given}: this engine {_ROLES[given]}"
+    if given == "kv_consumer":
+        what = f"{given}: this engine stores nothing"
         return ok(what) if plan.is_shared else warn(what, advice)
     return fail(f"is {given!r}", advice)
 

@@ -11,7 +11,7 @@ _SUBCLASS: Final = "derive the class of --scheduler-cls from vLLM's Scheduler"
 
 CAUSES: Final = {
     MissCause.LOOKUPS_OFF: Meaning(
-        "the engine does not look up KV", "set option enable_lookup to true, and kv_role to kv_both"
+        "the engine does not look up KV", "set option enable_lookup to true"
     ),
     MissCause.FOREIGN_SCHEDULER: Meaning(
         "umbp cannot use this --scheduler-cls with fault tolerance or another connector", _SUBCLASS

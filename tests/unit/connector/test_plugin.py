@@ -154,9 +154,9 @@ def test_the_old_name_is_advised_against_once(
     ("name", "role", "has_disk", "advice"),
     [
         ("UMBPConnector", "kv_both", False, ""),
-        ("UMBPConnector", "kv_producer", False, '"kv_role": "kv_both"'),
+        ("UMBPConnector", "kv_producer", False, ""),
         ("UMBPConnector", "kv_consumer", False, '"kv_role": "kv_both"'),
-        ("UMBPConnector", "kv_producer", True, ""),
+        ("UMBPConnector", "kv_consumer", True, ""),
         (
             "UMBPStoreConnector",
             "kv_both",

@@ -263,19 +263,18 @@ def test_sparse_groups_are_those_whose_entries_a_unit_would_cut() -> None:
     assert [sparse_groups(groups, unit) for unit in (2, 4, 6, 16)] == [{4}, set(), {4}, set()]
 
 
-def test_an_engine_recomputes_unless_its_multi_connector_has_another_policy(
+def test_an_engine_recomputes_unless_it_keeps_the_policy_of_its_multi_connector(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     ours, several = engine(FULL, policy="fail")[0], engine(FULL, policy="recompute")[0]
     monkeypatch.setattr(vllm.config, "get_current_vllm_config_or_none", lambda: ours)
     assert recomputes_failed_loads(ours)
     monkeypatch.setattr(vllm.config, "get_current_vllm_config_or_none", lambda: several)
-    assert recomputes_failed_loads(ours)
-    assert not caplog.records
+    assert recomputes_failed_loads(ours, keeps_policy=True)
     several.kv_transfer_config.kv_load_failure_policy = "fail"
-    assert not recomputes_failed_loads(ours)
-    (record,) = caplog.records
-    assert '"kv_load_failure_policy": "recompute"' in record.getMessage()
+    assert recomputes_failed_loads(ours)
+    assert not recomputes_failed_loads(ours, keeps_policy=True)
+    assert not caplog.records
 
 
 def test_new_weights_in_a_running_engine_are_refused_with_a_shared_pool_only() -> None:

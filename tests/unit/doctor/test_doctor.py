@@ -420,10 +420,11 @@ def test_lookup_sockets_need_a_private_directory(host: FakeHost, tmp_path: Path)
 def test_role(host: FakeHost) -> None:
     assert_found(found("kv_role", host), "skip")
     assert_found(found("kv_role", host, TRANSFER), "ok", "kv_both")
-    producer = TRANSFER | {"kv_role": "kv_producer"}
-    assert_found(found("kv_role", host, producer), "warn", "restores nothing", "kv_both")
-    shared = producer | {"kv_connector_extra_config": {"backend": "standalone"}}
-    assert_found(found("kv_role", host, shared), "ok", "loads nothing")
+    assert_found(found("kv_role", host, TRANSFER | {"kv_role": "kv_producer"}), "ok")
+    consumer = TRANSFER | {"kv_role": "kv_consumer"}
+    assert_found(found("kv_role", host, consumer), "warn", "restores nothing", "kv_both")
+    shared = consumer | {"kv_connector_extra_config": {"backend": "standalone"}}
+    assert_found(found("kv_role", host, shared), "ok", "stores nothing")
     assert_found(found("kv_role", host, TRANSFER | {"kv_role": None}), "fail", "is None")
 
 
@@ -435,9 +436,10 @@ def test_failure_policy(host: FakeHost) -> None:
         "kv_role": "kv_both",
         "kv_connector_extra_config": {"connectors": [TRANSFER]},
     }
-    assert_found(found("failure policy", host, several), "warn", "is 'fail'", '"recompute"')
-    several["kv_load_failure_policy"] = "recompute"
     assert_found(found("failure policy", host, several), "ok", "recompute")
+    keeping = TRANSFER | {"kv_connector_extra_config": {"keep_load_failure_policy": True}}
+    several["kv_connector_extra_config"]["connectors"] = [keeping]
+    assert_found(found("failure policy", host, several), "ok", "fail")
 
 
 def test_lookups(host: FakeHost) -> None:

@@ -194,7 +194,8 @@ def small_lasting_pool(
     also keeps states or windows, because a pool gets only some of them.
     """
     backend, options = config.backend, config.backend_options
-    if vllm_config.kv_transfer_config.kv_role != "kv_both" or not all(
+    is_restoring = config.options.enable_lookup and vllm_config.kv_transfer_config.is_kv_producer
+    if not is_restoring or not all(
         group_kind(group).keeps_all_blocks for group in kv_cache_config.kv_cache_groups
     ):
         return None

@@ -28,6 +28,7 @@ from umbp.connector.vllm_compat.engine import (
     runner_rewinds,
     spoils_states_inside_blocks,
 )
+from umbp.connector.vllm_compat.listed import engine_config, has_other_connector
 from umbp.connector.vllm_compat.positions import Positions
 from umbp.errors import ConfigError
 
@@ -85,42 +86,24 @@ def why_states_are_wrong(vllm_config: Any, kv_cache_config: Any) -> str | None:
 def fails_requests(vllm_config: Any, *, keeps_policy: bool) -> bool:
     """Returns whether vLLM ends a request with an error if its KV fails to load.
 
-    Unless ``keeps_policy``, umbp switches to "recompute", but cannot in a ``MultiConnector``.
+    Unless ``keeps_policy``, umbp switches to "recompute".
     """
-    transfer = _engine_config(vllm_config).kv_transfer_config
-    is_changed = transfer is vllm_config.kv_transfer_config and not keeps_policy
-    return transfer.kv_load_failure_policy != "recompute" and not is_changed
+    return keeps_policy and _failure_policy(vllm_config) != "recompute"
 
 
 def recomputes_failed_loads(vllm_config: Any, *, keeps_policy: bool = False) -> bool:
-    """Returns whether vLLM recomputes KV that fails to load. Logs what may surprise the user.
-
-    Unless ``keeps_policy``, umbp will switch to "recompute", but cannot in a ``MultiConnector``.
-    """
-    transfer = _engine_config(vllm_config).kv_transfer_config
-    if transfer.kv_load_failure_policy == "recompute":
-        return True
-    if keeps_policy:
-        return False
-    if not fails_requests(vllm_config, keeps_policy=keeps_policy):
+    """Returns the opposite of ``fails_requests``. Logs a line if umbp will change the policy."""
+    if not keeps_policy and _failure_policy(vllm_config) != "recompute":
         # vLLM does not record whether the user wrote "fail".
         logger.info(
             'umbp changes kv_load_failure_policy from "fail", vLLM\'s default, to "recompute"; to '
             'keep "fail", set option keep_load_failure_policy'
         )
-        return True
-    log_advice(Launch(failure_policy=transfer.kv_load_failure_policy))
-    return False
+    return not fails_requests(vllm_config, keeps_policy=keeps_policy)
 
 
-def _engine_config(vllm_config: Any) -> Any:
-    """Returns the engine's configuration without the changes that ``MultiConnector`` makes.
-
-    Call this function only while vLLM starts the worker.
-    """
-    from vllm.config import get_current_vllm_config_or_none
-
-    return get_current_vllm_config_or_none() or vllm_config
+def _failure_policy(vllm_config: Any) -> str:
+    return str(engine_config(vllm_config).kv_transfer_config.kv_load_failure_policy)
 
 
 def refuse_random_hashes(vllm_config: Any, *, is_shared: bool) -> None:
@@ -198,7 +181,14 @@ def load_limits(vllm_config: Any) -> list[str]:
 
 
 def why_load_async(vllm_config: Any, kv_cache_config: Any) -> str | None:
-    """Returns why this engine must load KV between steps. None: it may also load KV within a step.
+    """Returns why this engine must load KV between steps. None: it may also load within a step."""
+    if has_other_connector(vllm_config):
+        return "another connector could send or store the KV of a step that has read a failed load"
+    return why_steps_are_final(vllm_config, kv_cache_config)
+
+
+def why_steps_are_final(vllm_config: Any, kv_cache_config: Any) -> str | None:
+    """Returns why vLLM cannot repeat a step of this engine in which a load has failed, or None.
 
     A step copies recurrent state before it loads KV, so it would copy the state too early.
     If a load within a step fails, vLLM can recover only if the model has one KV cache group.
@@ -244,14 +234,14 @@ def loads_may_arrive(vllm_config: Any, kv_cache_config: Any) -> bool:
 def frees_wait_for_steps(vllm_config: Any, kv_cache_config: Any) -> bool:
     """Returns whether vLLM postpones freeing a block until the last step that uses it has run.
 
-    vLLM does so only with asynchronous scheduling, and not if ``kv_role`` is "kv_producer".
+    vLLM does so only with asynchronous scheduling, and may not if ``kv_role`` is "kv_producer".
     With a draft model or a sliding window, vLLM may free blocks earlier. With a pipeline, it
     hears only that the last pipeline stage has run.
     """
     return (
         vllm_config.max_concurrent_batches > 1
         and vllm_config.parallel_config.pipeline_parallel_size == 1
-        and _engine_config(vllm_config).kv_transfer_config.is_kv_consumer
+        and engine_config(vllm_config).kv_transfer_config.is_kv_consumer
         and vllm_config.speculative_config is None
         and all(group_kind(group).keeps_all_blocks for group in kv_cache_config.kv_cache_groups)
     )

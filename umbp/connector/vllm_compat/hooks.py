@@ -87,6 +87,7 @@ _GPU_WORKER: Final = "v1.worker.gpu_worker.Worker"
 _RESETS: Final = "cases/test_busy_resets.py"
 _FAILURES: Final = "cases/test_failed_steps.py"
 _LOST: Final = "property/test_second_connector.py"
+_BESIDE: Final = "cases/test_other_connectors.py"
 _REUSE: Final = "cases/test_gpu_blocks.py"
 _LAZY: Final = "cases/test_lazy_offload.py"
 _SEARCH: Final = "unit/connector/test_groups.py"
@@ -106,6 +107,7 @@ _IN_GROUPS: Final = "connector/kv/groups.py"
 _IN_MANAGER: Final = f"{_HERE}manager.py"
 _IN_UNFILLED: Final = f"{_HERE}unfilled.py"
 _IN_STREAMING: Final = f"{_HERE}streaming.py"
+_IN_OTHERS: Final = f"{_HERE}other_connectors.py"
 _IN_DRY_RUN: Final = f"{_HERE}dry_run.py"
 _IN_PRETEND: Final = f"{_HERE}pretend_gpu.py"
 
@@ -153,6 +155,9 @@ HOOKS: Final = (
     Hook("config.kv_transfer.KVTransferConfig", "recompute a failed load, and not fail its request",
          "cases/test_theme_03_load_failures.py", Stake.HANGS, writes="kv_load_failure_policy",
          where="connector/connector.py", ask="a default of this policy for each connector"),
+    Hook(_SCHEDULER, "read and set the configuration around a MultiConnector",
+         _BESIDE, Stake.HANGS, finds="update_from_output", fields="vllm_config",
+         where=f"{_HERE}listed.py", ask="the engine's own configuration for each connector"),
     Hook("config.cache.CacheConfig",
          "refuse an engine whose cache is off or keeps wrong states, and advise a finer unit",
          _UNFILLED, Stake.TOKENS, fields="prefix_match_unit enable_prefix_caching"),
@@ -234,6 +239,19 @@ HOOKS: Final = (
          finds="_update_request_as_session", where=_IN_STREAMING, ask=_ASK_STATE),
     Hook(_REQUEST, _HIDE_STATE, _STREAMING, Stake.TOKENS, writes="_block_hasher",
          fields="resumable num_in_flight_tokens", where=_IN_STREAMING, ask=_ASK_STATE),
+    # ---------------------------------------------------------------- beside another connector
+    Hook(_SCHEDULER, "survive the abort of a loading request that another connector keeps, too",
+         _BESIDE, Stake.HANGS, replaces="_free_request _connector_finished _free_blocks",
+         finds="Scheduler", where=_IN_OTHERS,
+         ask="a request that is freed only after its load and its send have both ended"),
+    Hook(_SCHEDULER, "end a request that has read another connector's failed load",
+         _BESIDE, Stake.TOKENS, replaces="update_from_output", writes="recompute_kv_load_failures",
+         until=(0, 35), where=_IN_OTHERS, ask="nothing: vLLM 0.36 preempts such a request"),
+    Hook("distributed.kv_transfer.kv_connector.v1.base.KVConnectorBase_V1",
+         "keep MoRIIOConnector from taking a restore for the first chunk of a prefill",
+         "e2e/test_moriio.py", Stake.HANGS,
+         replaces="update_state_after_alloc build_connector_meta", where=_IN_OTHERS,
+         ask="a MoRIIOConnector that ignores the allocation for another connector's load"),
     # ---------------------------------------------------------------- resets and failed steps
     Hook(_SCHEDULER, "reset the cache during transfers",
          _RESETS, Stake.TOKENS, replaces="reset_prefix_cache", fields="requests deferred_frees",

@@ -4,6 +4,7 @@
 from typing import Any, Final, NamedTuple
 
 from umbp.connector.vllm_compat import has_own_umbp
+from umbp.connector.vllm_compat.patching import calling_owner
 from umbp.connector.vllm_compat.running import full_version
 
 CONNECTOR: Final = "UMBPConnector"
@@ -37,3 +38,19 @@ def listed_connectors(transfer: object, depth: int = 0) -> list[Listed]:
         has_our_class = not has_own_umbp(full_version())
     is_ours = name == CONNECTOR or (name == OLD_CONNECTOR and has_our_class)
     return [Listed(name, is_ours, extra, depth)]
+
+
+def engine_config(vllm_config: Any) -> Any:
+    """Returns the engine's configuration, of which a ``MultiConnector`` gives its parts a copy.
+
+    Call this only while vLLM starts the scheduler or the worker.
+    """
+    from vllm.config import get_current_vllm_config_or_none
+
+    of_scheduler = getattr(calling_owner("update_from_output"), "vllm_config", None)
+    return of_scheduler or get_current_vllm_config_or_none() or vllm_config
+
+
+def has_other_connector(vllm_config: Any) -> bool:
+    """Returns whether the engine that vLLM is starting has more than one connector."""
+    return len(listed_connectors(engine_config(vllm_config).kv_transfer_config)) > 1

@@ -1,0 +1,125 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Mends what vLLM gets wrong when two connectors of a ``MultiConnector`` work on one request."""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from umbp.connector.vllm_compat.engine import preempts_failed_loads
+from umbp.connector.vllm_compat.listed import has_other_connector
+from umbp.connector.vllm_compat.patching import calling_object, intercept
+
+
+@contextlib.contextmanager
+def beside_other_connectors(
+    is_loading: Callable[[str], bool], *, can_undo_steps: bool
+) -> Iterator[None]:
+    """Patches the scheduler that is binding its connectors, unless umbp is the only one.
+
+    Args:
+        is_loading: Says whether the request with an id waits for a load of umbp.
+        can_undo_steps: Before 0.36, vLLM can repeat a step of this engine after a failed load.
+    """
+    scheduler = calling_object("vllm.v1.core.sched.scheduler", "Scheduler")
+    with contextlib.ExitStack() as patches:
+        if scheduler is not None and has_other_connector(scheduler.vllm_config):
+            patches.enter_context(_free_after_both_reports(scheduler, is_loading))
+            for one in filter(_is_moriio_producer, _connectors(scheduler.get_kv_connector())):
+                patches.enter_context(_hide_loading_requests(one))
+            if not (can_undo_steps or preempts_failed_loads()):
+                patches.enter_context(_fail_spoiled_requests(scheduler))
+        yield
+
+
+def _connectors(connector: Any) -> Iterator[Any]:
+    yield connector
+    for one in getattr(connector, "_connectors", ()):
+        yield from _connectors(one)
+
+
+def _is_moriio_producer(connector: Any) -> bool:
+    is_moriio = any(kind.__name__ == "MoRIIOConnector" for kind in type(connector).__mro__)
+    return is_moriio and connector._kv_transfer_config.kv_role == "kv_producer"
+
+
+@contextlib.contextmanager
+def _free_after_both_reports(scheduler: Any, is_loading: Callable[[str], bool]) -> Iterator[None]:
+    """Keeps a request that ends during umbp's load until another connector has let it go, too.
+
+    vLLM would free it at the first of the two reports, and fail an assertion at the second.
+    """
+    reported_twice: set[str] = set()
+
+    def ask_connectors(plain: Callable[..., Any], /, request: Any) -> Any:
+        is_kept, params = plain(request)
+        if is_kept:  # umbp itself keeps no request.
+            reported_twice.add(request.request_id)
+        return is_kept, params
+
+    def end(plain: Callable[..., Any], /, request: Any, delay_free_blocks: bool = False) -> Any:
+        if not (delay_free_blocks and is_loading(request.request_id)):
+            return plain(request, delay_free_blocks)
+        with intercept(scheduler, "_connector_finished", ask_connectors):
+            return plain(request, delay_free_blocks)
+
+    def free(plain: Callable[..., Any], /, request: Any) -> None:
+        if request.request_id in reported_twice:
+            reported_twice.remove(request.request_id)
+        else:
+            plain(request)
+
+    with intercept(scheduler, "_free_request", end), intercept(scheduler, "_free_blocks", free):
+        yield
+
+
+@contextlib.contextmanager
+def _hide_loading_requests(moriio: Any) -> Iterator[None]:
+    """Shows a prefill engine's ``MoRIIOConnector`` a request's blocks only when it computes.
+
+    It takes the allocation for a load for a first chunk, whose record it would never delete.
+    Only the end of the planning shows which allocations were for loads.
+    """
+    allocations: list[tuple[Callable[..., Any], Any, Any, int]] = []
+
+    def postpone(
+        plain: Callable[..., Any], /, request: Any, blocks: Any, num_external_tokens: int
+    ) -> None:
+        allocations.append((plain, request, blocks, num_external_tokens))
+
+    def build(plain: Callable[..., Any], /, scheduler_output: Any) -> Any:
+        while allocations:
+            show, request, *arguments = allocations.pop(0)
+            if request.request_id in scheduler_output.num_scheduled_tokens:
+                show(request, *arguments)
+        return plain(scheduler_output)
+
+    with (
+        intercept(moriio, "update_state_after_alloc", postpone),
+        intercept(moriio, "build_connector_meta", build),
+    ):
+        yield
+
+
+def _fail_spoiled_requests(scheduler: Any) -> contextlib.AbstractContextManager[None]:
+    """Lets the requests of a step end with an error if it has read another connector's failed load.
+
+    With the policy "recompute", which umbp sets, they would go on with wrong tokens.
+    """
+
+    def has_read(lost: set[int]) -> bool:
+        tables = (scheduler.kv_cache_manager.get_block_ids(x.request_id) for x in scheduler.running)
+        return any(not lost.isdisjoint(blocks) for table in tables for blocks in table)
+
+    def update(
+        plain: Callable[..., Any], /, scheduler_output: Any, model_runner_output: Any
+    ) -> Any:
+        lost = getattr(model_runner_output.kv_connector_output, "invalid_block_ids", None)
+        if not (lost and scheduler.recompute_kv_load_failures and has_read(lost)):
+            return plain(scheduler_output, model_runner_output)
+        scheduler.recompute_kv_load_failures = False
+        try:
+            return plain(scheduler_output, model_runner_output)
+        finally:
+            scheduler.recompute_kv_load_failures = True
+
+    return intercept(scheduler, "update_from_output", update)
