@@ -77,9 +77,8 @@ and the fifth on vLLM's scheduler, without a connector. If a release fixes one, 
    tokens of the piece. umbp deletes that hash, and lets vLLM compute those tokens.
 7. **Streaming input goes on from a wrong recurrent state.** With asynchronous scheduling, a step
    under way has already added the dropped token to the state. With a drafter, the model runner
-   forgets which state was accepted; only its source shows this. umbp gives the prompt's later
-   blocks hashes that no other request has, and stores none of them. The prompt's own outputs stay
-   wrong.
+   forgets which state was accepted; only its source shows this. umbp preempts the prompt when its
+   answer ends, so the next piece goes on from a cached state.
 
 In `connector/vllm_compat`, `streaming.py` has the rules for the last two, and `unfilled.py` has
 those for the others that umbp does not refuse.

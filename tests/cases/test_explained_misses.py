@@ -22,6 +22,8 @@ from umbp.connector.reporting.miss_cause import MissCause
 from umbp.connector.scheduler import lookups
 from umbp.connector.scheduler.disk_hits import DiskHits
 from umbp.connector.scheduler.hit_finder import HitFinder
+from umbp.connector.start import support
+from umbp.connector.vllm_compat import groups
 from umbp.explain.causes import CAUSES
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import CALM, FaultPlan, LookupFault, TransferFault
@@ -118,6 +120,14 @@ def the_option_turns_lookups_off(site):
 @gives("foreign_scheduler")
 def a_foreign_scheduler_with_fault_tolerance(site):
     site.start(has_foreign_scheduler=True, has_fault_tolerance=True).serve()
+
+
+@gives("unknown_manager")
+def a_cache_manager_of_a_plugin(site):
+    site.patch(groups, "_KNOWN", frozenset())
+    site.patch(support, "why_not_storable", lambda _: None)  # Before 0.35, umbp refuses it.
+    site.start().store().serve()
+    assert not site.engine.world.stores[0]
 
 
 @gives("foreign_scheduler_lora")

@@ -151,5 +151,5 @@ def test_vllm_goes_on_with_a_streaming_prompt_from_a_state_that_has_the_dropped_
     vllm.add("stream", range(200, 202), resumable=True)
     (resumed,) = vllm.plan()[0].scheduled_new_reqs
     assert (resumed.num_computed_tokens, resumed.block_ids[0]) == (5, [state.block_id]), (
-        "vLLM has mended this: streaming.py need not hide such prompts"
+        "vLLM has mended this: streaming.py need not preempt such prompts"
     )

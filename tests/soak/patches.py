@@ -17,7 +17,15 @@ from umbp.connector.reporting import gpu_events
 from umbp.connector.scheduler import block_pool, reusable, side
 from umbp.connector.scheduler.retention import lazy
 from umbp.connector.scheduler.side import SchedulerSide
-from umbp.connector.vllm_compat import lora, manager, scheduler, streaming, unfilled, window
+from umbp.connector.vllm_compat import (
+    lora,
+    manager,
+    retries,
+    scheduler,
+    streaming,
+    unfilled,
+    window,
+)
 from umbp.connector.vllm_compat.hooks import HOOKS, Hook, Need
 from umbp.connector.vllm_compat.local_hits import LocalHit, LocalHits
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
@@ -76,11 +84,13 @@ PROBES: Final = {
     "keep the admission window working under a limit on loads": Probe(
         window._Window, "sort_both", changes=lambda ours, _: list(ours._scheduler.async_kv_waiting)
     ),
+    "see each piece of a streaming prompt": Probe(streaming, "_append_piece"),
     "append the next piece of a streaming prompt where its output ends": Probe(
         streaming, "_append_piece"
     ),
-    "keep a streaming prompt's wrong recurrent state from other requests": Probe(
-        streaming, "_warn_of_state"
+    "preempt a streaming prompt whose recurrent state is wrong": Probe(streaming, "_preempt"),
+    "hold a retry until the load of the aborted request with its id has ended": Probe(
+        retries._Retries, "add", changes=lambda ours, *_: len(ours._held)
     ),
     "keep later requests behind one that waits": Probe(
         scheduler, "_no_room", lambda blocks, *_: blocks is None
@@ -114,11 +124,14 @@ PROBES: Final = {
     "restart a request whose load a reset has outdated": Probe(
         VllmScheduler, "start_over", changes=lambda _, request: request.num_computed_tokens
     ),
-    "keep KV from before a reset away from later requests": Probe(
+    "keep KV from before a reset, or with shifted positions, from other requests": Probe(
         VllmScheduler, "isolate", changes=lambda _, request: request.cache_salt
     ),
-    "keep a lone image apart under --video-pruning-rate": Probe(
-        reusable, "hash_image_apart", changes=lambda request: tuple(request.block_hashes)
+    "hash named and overlapping items, and a lone pruned image, apart": Probe(
+        reusable, "hash_media", changes=lambda request, *_, **__: tuple(request.block_hashes)
+    ),
+    "end vLLM's own hit before a pruned video, with a copy of the request": Probe(
+        scheduler, "_shortened", lambda short, request, _: short is not request
     ),
     "see which steps begin, and which results come": Probe(SchedulerSide, "step_received"),
     "hear of a failed step": Probe(VllmScheduler, "recover"),

@@ -139,7 +139,8 @@ def test_every_patch_of_the_scheduler_is_counted():
     around_the_scheduler = {"plugin.py", "engine.py", "embeddings.py", "nodes.py", "last_steps.py"}
     around_the_scheduler |= {"idle_steps.py", "lora.py", "pauses.py", "host_engines.py"}
     in_workers = {"calls.py", "first_token.py", "running.py", "triton_rows.py"}
-    assert files <= around_the_scheduler | in_workers | {"prompt_ids.py"}, "add a Probe"
+    in_front_ends = {"media_names.py", "prompt_ids.py"}
+    assert files <= around_the_scheduler | in_workers | in_front_ends, "add a Probe"
 
 
 def test_the_summary_names_the_pairs_that_no_scenario_has_met(soak):

@@ -46,7 +46,6 @@ class Launch:
         has_disk: See ``writes_until_shutdown``.
         is_lasting: Whether other or later engines may find this engine's KV.
         lmcache_variables: The variables that configure LMCache, if the engine does not run it.
-        keeps_request_ids: Whether vLLM uses a client's id for a request, and adds nothing to it.
         stray_options: umbp's options beside the ``connectors`` of a ``MultiConnector``.
         has_foreign_scheduler: Whether ``--scheduler-cls`` is not derived from vLLM's class.
         has_other_connector: Whether a ``MultiConnector`` has another connector beside this one.
@@ -67,7 +66,6 @@ class Launch:
     has_shutdown_timeout: bool = False
     logs_stats: bool = True
     has_rust_frontend: bool = False
-    keeps_request_ids: bool = False
     hash_algorithm: str = "sha256"
     role: str = "kv_both"
     stray_options: Sequence[str] = ()
@@ -148,16 +146,6 @@ def _frontend(launch: Launch) -> Advice | None:
         "umbp's alerts and dashboard need",
         "vllm:external_prefix_cache_queries_total and vllm:external_prefix_cache_hits_total "
         "remain, and count umbp's tokens; for umbp's own metrics, unset the variable",
-    )
-
-
-def _request_ids(launch: Launch) -> Advice | None:
-    if not launch.keeps_request_ids:
-        return None
-    return Advice(
-        "VLLM_DISABLE_REQUEST_ID_RANDOMIZATION is set: if a client aborts a request during its "
-        "restore and sends the same id again, the engine dies",
-        "unset the variable, or give each retry a new id",
     )
 
 
@@ -258,7 +246,6 @@ RULES: Final[Mapping[str, Callable[[Launch], Advice | None]]] = {
     "shutdown": _shutdown,
     "metrics": _metrics,
     "frontend": _frontend,
-    "request ids": _request_ids,
     "block hashes": _hashes,
     "kv_role": _role,
     "MultiConnector": _stray_options,

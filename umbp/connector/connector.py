@@ -68,6 +68,7 @@ from umbp.connector.vllm_compat.other_connectors import beside_other_connectors
 from umbp.connector.vllm_compat.pauses import VllmPause
 from umbp.connector.vllm_compat.pipeline import is_before_last_pp_rank, late_state_tokens
 from umbp.connector.vllm_compat.prompt_ids import guard_chat_template
+from umbp.connector.vllm_compat.retries import hold_retries
 from umbp.connector.vllm_compat.running import (
     calling_executor,
     calling_worker,
@@ -295,6 +296,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._unfilled = UnfilledBlocks(kv_cache_manager, late_tokens)
         self._patches.callback(self._unfilled.close)
         self._patches.enter_context(guard_streaming_prompts(kv_cache_manager, self._vllm_config))
+        self._patches.enter_context(hold_retries())
         scheduler = VllmScheduler.calling(kv_cache_manager, self._vllm_config)
         self._patches.enter_context(scheduler.extend_window())
         full_groups = {one.index for one in rules.groups if one.needs_all_blocks}

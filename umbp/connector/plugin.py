@@ -21,11 +21,11 @@ from umbp.connector.vllm_compat.engine import (
     has_rust_frontend,
     is_one_of_several_servers,
     is_server,
-    keeps_request_ids,
     spans_nodes,
 )
 from umbp.connector.vllm_compat.host_engines import pass_on_host_engines
 from umbp.connector.vllm_compat.listed import CONNECTOR, OLD_CONNECTOR, listed_connectors
+from umbp.connector.vllm_compat.media_names import name_media_by_content
 from umbp.connector.vllm_compat.nodes import before_kv_caches, promise_fingerprints
 from umbp.connector.vllm_compat.prompt_ids import guard_chat_template
 from umbp.connector.vllm_compat.release import why_refused
@@ -131,7 +131,6 @@ def _check_arguments(engine_args: Any) -> None:
             has_shutdown_timeout=bool(engine_args.shutdown_timeout),
             logs_stats=not engine_args.disable_log_stats,
             has_rust_frontend=has_rust_frontend(),
-            keeps_request_ids=keeps_request_ids(),
         )
     )
 
@@ -176,6 +175,7 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
         )
         return
     guard_chat_template(imports=True)
+    name_media_by_content()
     _log_own_names(vllm_config)
     from umbp.connector.start.config import options_beside_connectors
     from umbp.connector.start.host_pools import warn_of_gpu_tables

@@ -48,7 +48,6 @@ from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.start.support import (
     frees_wait_for_steps,
     load_limits,
-    warn_of_pruning,
     why_load_async,
 )
 from umbp.connector.vllm_compat import is_cacheable, tokens_per_block
@@ -128,8 +127,6 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         pinner = PinClient(paths, keyspace.namespace, options.lookup_timeout_ms)
     is_watched = calling_executor() is not None
     has_disk = config.backend.has_disk(config.backend_options)
-    positions = Positions.of(vllm_config)
-    warn_of_pruning(positions)
     history = _open_history(config, keyspace, is_lazy=bool(budget)) or History()
     if prefaults:
         history.prefault()
@@ -144,7 +141,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
             store=transfer.is_kv_producer,
             save_decode_cache=options.save_decode_cache
             and _may_store_decode_kv(vllm_config, kv_cache_config),
-            reusable=ReusableKv(positions),
+            reusable=ReusableKv(Positions.of(vllm_config)),
         ),
         lazy_step_tokens=(
             vllm_config.scheduler_config.max_num_batched_tokens

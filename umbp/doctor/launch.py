@@ -21,7 +21,6 @@ from umbp.errors import UmbpError
 _WITHOUT_UMBP: Final = "offloading flag"
 """After this warning, the engine restores nothing, so the doctor fails."""
 
-_KEEPS_IDS: Final = "VLLM_DISABLE_REQUEST_ID_RANDOMIZATION"
 SUBJECTS: Final = (
     _WITHOUT_UMBP,
     "LMCache",
@@ -63,7 +62,6 @@ def _launch(host: Host, plan: EnginePlan) -> Launch:
         has_shutdown_timeout=_number(flags.get("shutdown-timeout")) > 0,
         logs_stats=flags.get("disable-log-stats") is not True,
         has_rust_frontend=_number(host.environment.get("VLLM_USE_RUST_FRONTEND")) > 0,
-        keeps_request_ids=_number(host.environment.get(_KEEPS_IDS)) > 0,
         hash_algorithm=plan.hash_algorithm,
         has_foreign_scheduler=bool(
             scheduler and host.probe(f"{SCHEDULER}{scheduler}").values.get("is_foreign")

@@ -19,6 +19,9 @@ CAUSES: Final = {
     MissCause.FOREIGN_SCHEDULER_LORA: Meaning(
         "umbp loads no KV of a LoRA adapter under this --scheduler-cls", _SUBCLASS
     ),
+    MissCause.UNKNOWN_MANAGER: Meaning(
+        "umbp does not know a cache manager of this model", "report this with the model's name"
+    ),
     MissCause.EARLIER_LOAD_FAILED: Meaning(
         "a load of this request has failed, so umbp does not look it up again",
         "see the cause in the request's earlier row",
@@ -42,7 +45,7 @@ CAUSES: Final = {
     ),
     MissCause.NOT_REUSABLE: Meaning(
         "the rest of the prompt has KV that its block hashes do not identify",
-        "avoid --video-pruning-rate, sound inside videos, mrope_position_delta and streaming input",
+        "avoid --video-pruning-rate and mrope_position_delta",
     ),
     MissCause.LOOKUP_FAILED: Meaning(
         "the lookup failed", "check the pool's server, and the network between the engine's hosts"

@@ -11,6 +11,7 @@ class MissCause(str, enum.Enum):
     LOOKUPS_OFF = "lookups_off"
     FOREIGN_SCHEDULER = "foreign_scheduler"
     FOREIGN_SCHEDULER_LORA = "foreign_scheduler_lora"
+    UNKNOWN_MANAGER = "unknown_manager"
     EARLIER_LOAD_FAILED = "earlier_load_failed"
     SKIPS_PREFIX_CACHE = "skips_prefix_cache"
     TOO_MANY_LOOKUPS = "too_many_lookups"

@@ -29,7 +29,6 @@ from umbp.connector.vllm_compat.engine import (
     spoils_states_inside_blocks,
 )
 from umbp.connector.vllm_compat.listed import engine_config, has_other_connector
-from umbp.connector.vllm_compat.positions import Positions
 from umbp.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -121,16 +120,6 @@ def warn_of_random_hashes(vllm_config: Any) -> None:
     """Warns if a restarted engine would hash blocks differently and find no stored KV."""
     algorithm = str(vllm_config.cache_config.prefix_caching_hash_algo)
     log_advice(Launch(hash_algorithm=algorithm, environment=os.environ, is_lasting=True))
-
-
-def warn_of_pruning(positions: Positions) -> None:
-    """Warns that umbp protects only its own hits from ``--video-pruning-rate``."""
-    if positions.are_pruned:
-        logger.warning(
-            "with --video-pruning-rate, a hit in vLLM's own prefix cache can give wrong tokens if "
-            "the prompt has a video or an image, and umbp limits only its own stores and restores; "
-            "remove the flag, or give each such request a cache_salt of its own"
-        )
 
 
 def refuse_sleep_mode(

@@ -154,13 +154,6 @@ def has_rust_frontend() -> bool:
     return bool(getattr(envs, "VLLM_USE_RUST_FRONTEND", False))
 
 
-def keeps_request_ids() -> bool:
-    """Returns whether vLLM's scheduler gets a client's id for a request without a random end."""
-    from vllm import envs
-
-    return bool(getattr(envs, "VLLM_DISABLE_REQUEST_ID_RANDOMIZATION", False))
-
-
 def spans_nodes(vllm_config: Any) -> bool:
     """Returns whether other nodes, each with a command of its own, may run this engine's ranks."""
     return getattr(getattr(vllm_config, "parallel_config", None), "nnodes", 1) > 1

@@ -94,6 +94,9 @@ _SEARCH: Final = "unit/connector/test_groups.py"
 _FILLS: Final = "unit/connector/test_load_fills.py"
 _UNFILLED: Final = "cases/test_unfilled_blocks.py"
 _STREAMING: Final = "cases/test_streaming_input.py"
+_RETRIES: Final = "cases/test_retries.py"
+_NAMES: Final = "cases/test_media_names.py"
+_REUSABLE: Final = "cases/test_reusable_kv.py"
 _IDENTITY: Final = "e2e/test_engine_identity.py"
 _ADAPTERS: Final = "cases/test_adapter_changes.py"
 _WRITERS: Final = "unit/connector/identity/test_weight_writers.py"
@@ -119,12 +122,16 @@ _ASK_SEARCH: Final = "a search for hits that takes a pool and groups, and counts
 _ASK_WEIGHTS: Final = "a call of the connector before any weight changes"
 _ASK_RESTART: Final = "a way for a connector to reject a request's step, before its token counts"
 _ASK_FILLED: Final = "a cache that takes a block only after something has filled it"
-_ASK_PIECE: Final = "nothing: vLLM 0.33 takes back all that follows the kept tokens"
+_ASK_RETRY: Final = "a queue for a request whose id an ended request still has"
+_ASK_CONTENT: Final = "a setting that hashes media by their content, whatever their names"
+_ASK_POSITIONS: Final = "the same positions after a hit as without one"
 _ASK_STATE: Final = "a streaming prompt that goes on from the state of its kept tokens"
 _ASK_QUEUE: Final = "a way to free blocks at their former place in the queue"
 
-_APPEND_PIECE: Final = "append the next piece of a streaming prompt where its output ends"
-_HIDE_STATE: Final = "keep a streaming prompt's wrong recurrent state from other requests"
+_DROP_STATE: Final = "preempt a streaming prompt whose recurrent state is wrong"
+_HOLD_RETRY: Final = "hold a retry until the load of the aborted request with its id has ended"
+_BY_CONTENT: Final = "hash an image or a video by its content, and not by a client's name"
+_LIMIT_HITS: Final = "end vLLM's own hit before a pruned video, with a copy of the request"
 _DROP_LATE: Final = "drop the hash of a state that earlier pipeline stages may not write"
 
 # fmt: off
@@ -231,14 +238,42 @@ HOOKS: Final = (
          since=(0, 35), need=Need.OPTIONAL, where=_IN_UNFILLED, ask=_ASK_FILLED),
     Hook("v1.core.kv_cache_utils.KVCacheBlock", "see how many tokens a block's hash covers",
          _UNFILLED, Stake.TOKENS, fields="block_hash_num_tokens"),
-    Hook(_SCHEDULER, _APPEND_PIECE, _STREAMING, Stake.TOKENS, replaces="_update_request_as_session",
-         until=(0, 32), where=_IN_STREAMING, ask=_ASK_PIECE),
-    Hook(_REQUEST, _APPEND_PIECE, _STREAMING, Stake.TOKENS, until=(0, 32), where=_IN_STREAMING,
-         writes="block_hashes num_computed_tokens", ask=_ASK_PIECE),
-    Hook(_SCHEDULER, _HIDE_STATE, _STREAMING, Stake.TOKENS, replaces="_handle_stopped_request",
-         finds="_update_request_as_session", where=_IN_STREAMING, ask=_ASK_STATE),
-    Hook(_REQUEST, _HIDE_STATE, _STREAMING, Stake.TOKENS, writes="_block_hasher",
-         fields="resumable num_in_flight_tokens", where=_IN_STREAMING, ask=_ASK_STATE),
+    Hook(_SCHEDULER, "see each piece of a streaming prompt",
+         _STREAMING, Stake.TOKENS, replaces="_update_request_as_session",
+         finds="_update_request_as_session", where=_IN_STREAMING,
+         ask="a call of the connector with each piece"),
+    Hook(_REQUEST, "append the next piece of a streaming prompt where its output ends",
+         _STREAMING, Stake.TOKENS, until=(0, 32), writes="block_hashes num_computed_tokens",
+         where=_IN_STREAMING, ask="nothing: vLLM 0.33 takes back all that follows the kept tokens"),
+    Hook(_SCHEDULER, _DROP_STATE, _STREAMING, Stake.TOKENS, replaces="_handle_stopped_request",
+         calls="_preempt_request", fields="waiting", where=_IN_STREAMING, ask=_ASK_STATE),
+    Hook(_REQUEST, _DROP_STATE, _STREAMING, Stake.TOKENS, writes="status",
+         fields="resumable num_in_flight_tokens streaming_queue", where=_IN_STREAMING,
+         ask=_ASK_STATE),
+    Hook(_SCHEDULER, _DROP_STATE, _STREAMING, Stake.TOKENS, replaces="schedule", until=(0, 33),
+         where=_IN_STREAMING, ask="nothing: vLLM 0.34 has only the second model runner"),
+    Hook("v1.core.sched.output.SchedulerOutput", _DROP_STATE, _STREAMING, Stake.TOKENS,
+         writes="preempted_req_ids", until=(0, 33), where=_IN_STREAMING,
+         ask="nothing: vLLM 0.34 has only the second model runner"),
+    Hook(_SCHEDULER, _HOLD_RETRY, _RETRIES, Stake.HANGS,
+         replaces="add_request finish_requests _update_from_kv_xfer_finished",
+         finds="_update_from_kv_xfer_finished", where=f"{_HERE}retries.py", ask=_ASK_RETRY),
+    Hook(_REQUEST, _HOLD_RETRY, _RETRIES, Stake.HANGS, writes="status",
+         where=f"{_HERE}retries.py", ask=_ASK_RETRY),
+    # ---------------------------------------------------------------- images and videos
+    Hook("renderers.base.BaseRenderer", _BY_CONTENT, _NAMES, Stake.TOKENS,
+         replaces="_process_mm_uuids", where=f"{_HERE}media_names.py", ask=_ASK_CONTENT),
+    Hook("multimodal.hasher", _BY_CONTENT, _NAMES, Stake.TOKENS, replaces="_get_image_id_bytes",
+         where=f"{_HERE}media_names.py", ask=_ASK_CONTENT),
+    Hook(_REQUEST, "hash named and overlapping items, and a lone pruned image, apart",
+         _REUSABLE, Stake.TOKENS, fields="resumable",
+         writes="_block_hasher block_hashes mm_features", calls="update_block_hashes",
+         where=f"{_HERE}media_hashes.py", ask="block hashes that name all that the KV depends on"),
+    Hook(_MANAGER, _LIMIT_HITS, _REUSABLE, Stake.TOKENS,
+         replaces="get_computed_blocks get_computed_blocks_for_connector", where=_IN_SCHEDULER,
+         ask=_ASK_POSITIONS),
+    Hook(_REQUEST, _LIMIT_HITS, _REUSABLE, Stake.TOKENS,
+         writes="_all_token_ids", where=_IN_SCHEDULER, ask=_ASK_POSITIONS),
     # ---------------------------------------------------------------- beside another connector
     Hook(_SCHEDULER, "survive the abort of a loading request that another connector keeps, too",
          _BESIDE, Stake.HANGS, replaces="_free_request _connector_finished _free_blocks",
@@ -265,13 +300,9 @@ HOOKS: Final = (
     Hook(_REQUEST, "restart a request whose load a reset has outdated",
          _RESETS, Stake.TOKENS, writes="status num_computed_tokens", where=_IN_SCHEDULER,
          ask=_ASK_AGAIN),
-    Hook(_REQUEST, "keep KV from before a reset away from later requests",
+    Hook(_REQUEST, "keep KV from before a reset, or with shifted positions, from other requests",
          _RESETS, Stake.TOKENS, writes="cache_salt block_hashes", calls="update_block_hashes",
          where=_IN_SCHEDULER, ask="a flag that keeps a request's further blocks out of the cache"),
-    Hook(_REQUEST, "keep a lone image apart under --video-pruning-rate",
-         "cases/test_reusable_kv.py", Stake.TOKENS, fields="resumable",
-         writes="_block_hasher block_hashes mm_features", calls="update_block_hashes",
-         where=f"{_HERE}positions.py", ask="the same positions for an image in every prompt"),
     Hook(_POOL, "keep routers from forgetting the pool when vLLM resets its own cache",
          "cases/test_routers.py", Stake.HITS, writes="kv_event_queue", where=f"{_HERE}events.py",
          ask="a medium in the event AllBlocksCleared"),
