@@ -17,6 +17,7 @@ from umbp.connector.kv.groups import GroupRules
 from umbp.connector.reporting.metric_table import CAUSES, PAUSES_S, RESULTS, prefilled, returned
 from umbp.connector.scheduler import facts
 from umbp.connector.scheduler.admission_options import AdmissionOptions
+from umbp.connector.scheduler.request_limits import store_limit
 from umbp.connector.scheduler.views import BlockTable, Request, StateOffer
 from umbp.fsm import RequestContext
 
@@ -153,7 +154,7 @@ class CapacityMisses:
         request, end = context.source, context.store_end_tokens
         if context.skips_stores:
             return 0
-        is_limited = "max_offload_tokens" in (request.kv_transfer_params or ())
+        is_limited = store_limit(request) is not None
         if self._options.save_decode_cache and end >= request.num_prompt_tokens and not is_limited:
             return int(request.num_tokens)
         return end
