@@ -2,6 +2,7 @@
 """Measures how fast pools move KV, compared with a plain copy of the same bytes in the same run.
 
 python benchmarks/transfers.py [--check] [--backends memory,embedded] [--mib 256] [--json FILE]
+python benchmarks/transfers.py --checksums  # standalone, with and without its checksums
 
 It uses a GPU if there is one. The plain copy then runs between pinned host memory and the GPU, as
 fast as the link allows. Without a GPU, PyTorch copies between two buffers in host memory. Every
@@ -16,6 +17,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import attrs
 import numpy as np
@@ -26,6 +28,7 @@ from rich.table import Table
 from benchmarks.common.measure import origin
 from benchmarks.common.results import note, save
 from benchmarks.common.server import local_master, standalone_server
+from umbp.backends import standalone
 from umbp.backends.base import (
     KVMemory,
     MemoryRegion,
@@ -35,6 +38,8 @@ from umbp.backends.base import (
     TransferPart,
     WorkerSite,
 )
+from umbp.backends.mori.bounced import BouncedTransfers
+from umbp.backends.mori.library import host_memory
 from umbp.backends.registry import find_backend
 from umbp.errors import UmbpError
 
@@ -250,6 +255,43 @@ def measure(
     }
 
 
+def measure_checksums(scenario: Scenario, size: int, device: torch.device) -> dict[str, Any]:
+    """Alternates between two pools of ``standalone``, of which one has no checksums."""
+
+    def unchecked(memory: KVMemory, *_: Any, thread_count: int, **__: Any) -> BouncedTransfers:
+        return BouncedTransfers(memory, thread_count, host_memory)
+
+    with ExitStack() as ending:
+        rigs = [ending.enter_context(opened(scenario, "standalone", size, device))]
+        with mock.patch.object(standalone, "open_checked_transfers", unchecked):
+            rigs.append(ending.enter_context(opened(scenario, "standalone", size, device)))
+        # The first rounds touch the pools. The axes are round, pool and direction.
+        rates = np.array([[rig.round() for rig in rigs] for _ in range(4 + 3 * ROUNDS)])[4:]
+    directions = {
+        direction: {
+            "bytes_per_second": rates[:, 0, index].tolist(),
+            "unchecked_bytes_per_second": rates[:, 1, index].tolist(),
+        }
+        for index, direction in enumerate(("store", "load"))
+    }
+    return {"scenario": scenario.name, "backend": "standalone", "directions": directions}
+
+
+def print_checksums(results: Sequence[dict[str, Any]]) -> None:
+    """Prints the median rates with and without checksums, and the quartiles of their ratio."""
+    columns = "scenario", "direction", "GB/s with", "GB/s without", "ratio", "middle half"
+    table = Table(*columns, title="Backend standalone, with and without checksums")
+    for result in results:
+        for direction, of in result["directions"].items():
+            rates = np.array([of["bytes_per_second"], of["unchecked_bytes_per_second"]])
+            low, middle, high = np.quantile(rates[0] / rates[1], [0.25, 0.5, 0.75])
+            shown = (f"{rate / 1e9:.1f}" for rate in np.median(rates, axis=1))
+            table.add_row(
+                result["scenario"], direction, *shown, f"{middle:.2f}", f"{low:.2f}..{high:.2f}"
+            )
+    Console(width=120).print(table)
+
+
 def print_report(results: Sequence[dict[str, Any]]) -> None:
     """Prints a row for each scenario, backend and direction."""
     table = Table(title="Bytes moved between KV memory and a pool")
@@ -277,6 +319,7 @@ def main() -> int:
     parser.add_argument(
         "--mib", type=int, help="bytes of one job (default: 1024 on a GPU, else 64)"
     )
+    parser.add_argument("--checksums", action="store_true", help="measure only what they cost")
     parser.add_argument("--json", type=Path, help="file for the results")
     arguments = parser.parse_args()
     has_gpu = torch.cuda.is_available()
@@ -289,6 +332,11 @@ def main() -> int:
         "device": torch.cuda.get_device_name(device) if has_gpu else "cpu",
         "results": results,
     }
+    if arguments.checksums:
+        results += (measure_checksums(scenario, size, device) for scenario in SCENARIOS[:2])
+        save(arguments.json, record)
+        print_checksums(results)
+        return 0
     for backend_name in arguments.backends.split(","):
         try:
             for scenario in SCENARIOS:
