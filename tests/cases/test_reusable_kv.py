@@ -1,12 +1,13 @@
 # SPDX-License-Identifier: Apache-2.0
-"""umbp neither stores nor restores KV after which vLLM would go on with other positions.
+"""No request gets KV that its block hashes do not name, or after which its positions would differ.
 
 The simulator refuses every object from a pruned video on. ``e2e/test_engine_pruned_video.py``
 shows the wrong tokens themselves.
 """
 
 import copy
-import logging
+import dataclasses
+import hashlib
 import random
 from types import SimpleNamespace
 from unittest import mock
@@ -53,7 +54,11 @@ def item(offset, length=12, name="cat", modality="image", grid=None):
     if grid is not None:
         field = MultiModalFieldElem(torch.tensor([1, *grid]), MultiModalBatchedField())
         data = MultiModalKwargsItem({"image_grid_thw": field})
-    return MultiModalFeatureSpec(data, modality, name, PlaceholderRange(offset, length))
+    return MultiModalFeatureSpec(data, modality, digest(name), PlaceholderRange(offset, length))
+
+
+def digest(content):
+    return hashlib.sha256(content.encode()).hexdigest()
 
 
 def start(kind=ModelKind.DENSE, **options):
@@ -71,6 +76,17 @@ def restored(engine, prompt, answer=1, *, forgets=True, **fields):
     return engine.counters()["tokens_restored"] - before
 
 
+def gpu_hit(engine, prompt, **fields):
+    """Serves a prompt, and returns the token at which it has begun to compute."""
+    request = engine.add(prompt, 1, **fields).source
+    while not request.num_computed_tokens:
+        computed = engine.schedule().output.total_num_scheduled_tokens
+        begin = request.num_computed_tokens - computed
+        engine.complete()
+    engine.drain()
+    return begin
+
+
 def stored_end(engine, request):
     """Returns where the last of a request's blocks ends that the pool has."""
     stored = {key[PREFIX_BYTES:] for key in engine.world.stores[0]}
@@ -80,6 +96,7 @@ def stored_end(engine, request):
 
 def end_of(rule, *items, params=None, resumable=False):
     request = mock.MagicMock(mm_features=items, kv_transfer_params=params, resumable=resumable)
+    request.cache_salt = None
     rule.arrive(request)
     return rule.end_tokens(request)
 
@@ -144,6 +161,41 @@ def test_a_preempted_request_computes_its_video_again(kind):
     assert stored_end(engine, request) == 16
 
 
+@EVERY_KIND
+def test_the_hit_in_the_cache_of_vllm_ends_before_the_video(kind):
+    engine = start(kind, enable_lookup=False, retention_tokens=8)
+    hits = [gpu_hit(engine, with_video()) for _ in range(3)]
+    # As for prompts that part at the video's start token. Windows alone keep nothing there.
+    assert hits == [gpu_hit(engine, text(17, 9) + text(35, turn)) for turn in range(3)]
+    assert hits[-1] == (0 if kind is ModelKind.SLIDING else 16)
+    assert [gpu_hit(engine, text(49, 5)) for _ in range(2)] == [0, 48]
+    assert [gpu_hit(engine, text(49, 6), mm_features=[item(18)]) for _ in range(2)] == [0, 48]
+
+
+def test_a_preempted_request_does_not_find_its_own_video_in_the_cache_of_vllm():
+    engine = start()
+    request = engine.add(with_video(), 30)
+    while request.received < 20:
+        engine.step()
+    engine.scheduler.running.remove(request.source)
+    engine.scheduler._preempt_request(request.source, 0.0)
+    (work,) = engine.schedule().work
+    assert work.begin == 16
+
+
+def test_a_foreign_scheduler_gets_the_same_limits():
+    engine = start(has_foreign_scheduler=True, enable_lookup=False)
+    assert [gpu_hit(engine, with_video()) for _ in range(2)] == [0, 16]
+    assert [gpu_hit(engine, text(49, 5), sampling=SHIFT), gpu_hit(engine, text(49, 5))] == [0, 0]
+
+
+def test_the_hit_of_a_connector_that_resumes_a_state_ends_before_the_video():
+    engine = start(ModelKind.HYBRID)
+    gpu_hit(engine, with_video())
+    search = engine.scheduler.kv_cache_manager.get_computed_blocks_for_connector
+    assert search(engine.add(with_video(), 1).source)[1] == 16
+
+
 def test_a_video_is_not_stored_after_a_load_within_the_step():
     engine = start(load_async=False)
     restored(engine, text(13))
@@ -158,7 +210,7 @@ def test_blocks_that_the_gpu_evicts_are_stored_only_up_to_the_video(is_exclusive
     if is_exclusive:
         prefixes._choose_mode = lambda: None
         prefixes.is_exclusive = prefixes._lazy.is_pool_undersized = True
-    for _ in range(2):  # The second time, vLLM's own hit covers the video.
+    for _ in range(2):
         restored(engine, with_video(), 10, forgets=False)
     request = engine.requests[-1]
     assert stored_end(engine, request) == 0
@@ -214,15 +266,14 @@ def test_engines_with_another_rate_have_other_settings_and_so_another_namespace(
     ("rate", "has_mrope", "is_pruned"),
     [(0.5, True, True), (0.0, True, False), (None, True, False), (0.5, False, False)],
 )
-def test_only_pruning_with_mrope_limits_kv_and_warns(caplog, rate, has_mrope, is_pruned):
+def test_only_pruning_with_mrope_limits_kv(rate, has_mrope, is_pruned):
     model = sim_model.__wrapped__(EngineOptions(prunes_videos=True))
     config = model.vllm_config.model_config
     config.multimodal_config.video_pruning_rate, config.uses_mrope = rate, has_mrope
-    with caplog.at_level(logging.WARNING, "umbp"):
-        engine, video = SimEngine(SimWorld(model)), [item(18, modality="video")]
-        hits = [restored(engine, text(49), mm_features=video) for _ in range(2)]
+    engine, video = SimEngine(SimWorld(model)), [item(18, modality="video")]
+    hits = [restored(engine, text(49), mm_features=video) for _ in range(2)]
     assert hits == [0, 16 if is_pruned else 48]
-    assert sum("--video-pruning-rate" in line for line in caplog.messages) == is_pruned
+    assert gpu_hit(engine, text(49), mm_features=video) == hits[1]
 
 
 # ---------------------------------------------------------------- images beside pruning
@@ -262,6 +313,12 @@ def test_umbp_lets_no_step_begin_at_the_first_token_of_an_image(kind, tokens):
     assert engine.requests[-1].source.shared_prefix_boundary < 16
 
 
+def test_no_hit_in_the_cache_of_vllm_ends_at_the_first_token_of_an_image():
+    engine = start(step_tokens=64, enable_lookup=False)
+    gpu_hit(engine, text(49), mm_features=[item(16)])
+    assert gpu_hit(engine, text(49), mm_features=[item(16, name="dog")]) == 12
+
+
 def test_several_items_restore_nothing_and_count_as_no_loss():
     engine, items = start(), [item(20), item(36, 8, "dog")]
     restored(engine, text(49))
@@ -283,7 +340,7 @@ def test_a_lone_image_never_gets_the_blocks_that_vllm_has_from_a_prompt_with_sev
     several, alone = (one.source for one in engine.requests[1:])
     shared = set(several.block_hashes) & set(alone.block_hashes)
     assert len(shared) == 18 // engine.world.model.hash_tokens
-    assert alone.mm_features[0].identifier == "cat"
+    assert alone.mm_features[0].identifier == digest("cat")
     assert restored(engine, text(49), mm_features=[item(18)]) == 48
 
 
@@ -309,18 +366,57 @@ def test_a_second_connector_of_umbp_changes_no_hash_again():
 # ---------------------------------------------------------------- without the flag
 
 
-def test_sound_inside_a_video_ends_the_reusable_kv():
-    engine = start(prunes_videos=False)
-    for sound in ("speech", "music"):
+@pytest.mark.parametrize("forgets", [False, True], ids=["GPU", "pool"])
+def test_a_video_with_another_sound_inside_hits_only_before_it(forgets):
+    engine, hits = start(prunes_videos=False), []
+    for sound in ("speech", "music", "music"):
         items = [item(4, 6), item(18, 20, "film", "video"), item(18, 20, sound, "audio")]
-        tokens = restored(engine, text(49), mm_features=items)
-    speech, music = (one.source.block_hashes for one in engine.requests)
-    assert speech[:9] == music[:9]  # Up to token 36, although the sounds differ.
-    assert tokens == stored_end(engine, engine.requests[0]) == 16
+        hits.append((restored if forgets else gpu_hit)(engine, text(49), mm_features=items))
+    assert hits == [0, 16, 48]
 
 
-def test_adjacent_items_are_reusable():
-    assert end_of(ReusableKv(), item(4, 6), item(10, 6)) == ALL
+def hashes_in_new_engine(*items, **fields):
+    """Returns a prompt's block hashes, and those that vLLM alone gives it."""
+    engine = start(prunes_videos=False)
+    request = engine.add(text(49), 1, mm_features=list(items), **fields).source
+    hashes, request.block_hashes = list(request.block_hashes), []
+    return hashes, engine.world.model.hasher(request)
+
+
+@pytest.mark.parametrize(
+    "identifier", ["{}", "content:{}", "uuid:umbp-{}", "umbp-{}", "{}@1", "{0}{0}"]
+)
+def test_adjacent_items_with_digests_keep_the_hashes_of_vllm(identifier):
+    first = dataclasses.replace(item(4, 6), identifier=identifier.format(digest("cat")))
+    ours, of_vllm = hashes_in_new_engine(first, item(10, 6))
+    assert ours == of_vllm
+
+
+def test_the_digest_counts_and_not_the_adapter_before_it():
+    image = dataclasses.replace(item(18), identifier=f"red:{digest('cat')}", mm_hash=digest("cat"))
+    ours, of_vllm = hashes_in_new_engine(image)
+    assert ours == of_vllm
+
+
+@pytest.mark.parametrize("name", ["clip-0", "uuid:clip-0", f"uuid:{digest('a path')}"])
+def test_a_name_that_reaches_the_engine_counts_only_in_this_engine(name):
+    image = dataclasses.replace(item(18), identifier=name)
+    (first, of_vllm), (second, _) = hashes_in_new_engine(image), hashes_in_new_engine(image)
+    assert first[:4] == second[:4] == of_vllm[:4]
+    assert len({*first[4:], *second[4:], *of_vllm[4:]}) == 3 * len(first[4:])
+    engine = start(prunes_videos=False)
+    assert [restored(engine, text(49), mm_features=[image]) for _ in range(2)] == [0, 48]
+    assert engine.requests[-1].source.mm_features[0].identifier == name
+
+
+def test_so_does_a_name_in_a_later_piece_of_a_streaming_prompt():
+    last_hashes = set()
+    for _ in range(2):
+        request = start(prunes_videos=False).add(text(8), 1, resumable=True).source
+        request.mm_features.append(dataclasses.replace(item(8), identifier="clip-0"))
+        request.append_output_token_ids(text(12))
+        last_hashes.add(request.block_hashes[-1])
+    assert len(last_hashes) == 2
 
 
 @pytest.mark.parametrize("salt", [None, "tenant"])
@@ -331,9 +427,15 @@ def test_a_request_with_shifted_positions_stores_and_restores_nothing(salt):
     assert restored(engine, text(49), sampling=SHIFT, cache_salt=salt) == 0
 
 
-def test_no_other_request_finds_the_shifted_blocks_in_the_cache_of_vllm():
+@pytest.mark.parametrize("salt", [None, "tenant", "tenant:umbp-isolated"])
+@pytest.mark.parametrize("has_auxiliary_outputs", [False, True])
+def test_no_other_request_finds_the_shifted_blocks_in_the_cache_of_vllm(
+    salt, has_auxiliary_outputs
+):
     engine = start()
-    shifted, plain = engine.add(text(49), 1, sampling=SHIFT), engine.add(text(49), 1)
+    engine.scheduler.aux_output_connector = object() if has_auxiliary_outputs else None
+    shifted = engine.add(text(49), 1, sampling=SHIFT, cache_salt=salt)
+    plain = engine.add(text(49), 1, cache_salt=salt)
     assert set(shifted.source.block_hashes).isdisjoint(plain.source.block_hashes)
 
 

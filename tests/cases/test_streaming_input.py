@@ -11,11 +11,14 @@ from unittest import mock
 import pytest
 from bare_scheduler import BareScheduler
 from scheduler_rig import BLOCK_TOKENS
+from vllm.v1.request import RequestStatus
 
-from umbp.connector.scheduler.reusable import ALL, ReusableKv
 from umbp.connector.vllm_compat import streaming
+from umbp.sim.engine import SimEngine
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
 from umbp.sim.releases import vllm_is_before
+from umbp.sim.site import SimWorld
+from umbp.sim.text import text_of
 
 pytestmark = pytest.mark.oldest
 
@@ -145,33 +148,119 @@ def answer_piece(vllm, piece, *, stops):
 
 
 @pytest.mark.parametrize(
-    ("kind", "runs_ahead", "stops", "has_drafter", "end_tokens"),
+    ("kind", "runs_ahead", "stops", "has_drafter", "is_wrong"),
     [
-        (ModelKind.HYBRID, True, True, False, 21),
-        (ModelKind.HYBRID, False, False, True, 24),
+        (ModelKind.HYBRID, True, True, False, True),
+        (ModelKind.HYBRID, False, False, True, True),
         # vLLM plans no step beyond ``max_tokens``, and the first token follows no draft.
-        (ModelKind.HYBRID, True, False, False, ALL),
-        (ModelKind.HYBRID, False, True, True, ALL),
-        (ModelKind.HYBRID, False, False, False, ALL),
+        (ModelKind.HYBRID, True, False, False, False),
+        (ModelKind.HYBRID, False, True, True, False),
+        (ModelKind.HYBRID, False, False, False, False),
         # The next piece overwrites the KV of attention.
-        (ModelKind.DENSE, True, True, True, ALL),
-        (ModelKind.WINDOW, True, True, True, ALL),
+        (ModelKind.DENSE, True, True, True, False),
+        (ModelKind.WINDOW, True, True, True, False),
     ],
 )
-def test_only_blocks_after_a_wrong_state_are_kept_from_other_requests(
-    kind, runs_ahead, stops, has_drafter, end_tokens
+def test_only_a_prompt_with_a_wrong_state_goes_back_to_a_cached_one(
+    kind, runs_ahead, stops, has_drafter, is_wrong
 ):
-    with guarded(kind=kind, async_scheduling=runs_ahead, has_drafter=has_drafter) as vllm:
-        for piece in (range(100, 121), range(200, 230), range(300, 320)):
-            stream = answer_piece(vllm, piece, stops=stops)
-        same = vllm.add("same", stream.all_token_ids)
-        unit = vllm.cache.block_pool.hash_block_size
-        shared = min(end_tokens, stream.num_tokens) // unit
-        assert len(stream.block_hashes) == len(same.block_hashes)
-        assert stream.block_hashes[:shared] == same.block_hashes[:shared]
-        assert set(stream.block_hashes[shared:]).isdisjoint(same.block_hashes)
-        assert vllm.cache.get_computed_blocks(same)[1] <= end_tokens
-        assert ReusableKv().end_tokens(stream) == end_tokens
+    options = {"async_scheduling": runs_ahead, "has_drafter": has_drafter, "match_unit": None}
+    with guarded(kind=kind, **options) as vllm:
+        stream = answer_piece(vllm, range(100, 119), stops=stops)
+        kept = list(stream.all_token_ids)[:-1]
+        vllm.plan()  # The model runner hears of a preemption in a step that computes nothing.
+        vllm.add("stream", range(200, 204), resumable=True)
+        output = vllm.plan()[0]
+    (resumed,) = output.scheduled_new_reqs
+    assert list(stream.all_token_ids) == [*kept, *range(200, 204)]
+    assert resumed.num_computed_tokens == (16 if is_wrong else len(kept))
+    assert ("stream" in output.preempted_req_ids) == (is_wrong and vllm_is_before(0, 34))
+
+
+def test_a_piece_that_has_waited_goes_back_to_a_cached_state():
+    with guarded(kind=ModelKind.HYBRID, async_scheduling=True, match_unit=None) as vllm:
+        stream = vllm.add("stream", range(100, 119), answer=4, stop=[9], resumable=True)
+        vllm.add("stream", range(200, 204), resumable=True)
+        planned = [vllm.plan()]
+        while stream.num_tokens == 19:
+            planned.append(vllm.plan())
+            vllm.scheduler.update_from_output(*planned.pop(0))
+        (resumed,) = vllm.plan()[0].scheduled_new_reqs
+    assert list(stream.all_token_ids) == [*range(100, 119), *range(200, 204)]
+    assert resumed.num_computed_tokens == 16
+    assert vllm.scheduler.get_request_counts() == (1, 0)
+
+
+def simulate_piece(engine, earlier, piece, answer=3):
+    """Sends a piece whose answer ends at a stop token. Returns the tokens that vLLM keeps."""
+    whole = text_of((*earlier, *piece))
+    end = len(earlier) + len(piece) + answer - 1
+    sampling = {"stop_token_ids": [whole.token(end)]}
+    client = engine.add(piece, 20, request_id="stream", sampling=sampling, resumable=True)
+    client.source, client.text = engine.scheduler.requests[client.request_id], whole
+    client.prompt_tokens = len(earlier) + len(piece)
+    while not client.finished:
+        engine.step()
+    assert client.received == answer
+    return [whole.token(at) for at in range(end)]
+
+
+@pytest.mark.usefixtures("quiet_simulation")
+@pytest.mark.parametrize("options", [{}, {"lazy_offload": True}, {"pp_size": 2}], ids=str)
+@pytest.mark.parametrize("idle_steps", [0, 5])
+@pytest.mark.parametrize("is_evicted", [False, True])
+def test_a_hybrid_gives_right_tokens_to_each_piece_and_leaves_right_kv(
+    options, idle_steps, is_evicted
+):
+    """The simulator checks each state that a step reads, and each that reaches the pool."""
+    fixed = {"kind": ModelKind.HYBRID, "async_scheduling": True, "match_unit": None}
+    model = sim_model(EngineOptions(num_blocks=120, save_decode_cache=True, **fixed | options))
+    engine, kept = SimEngine(SimWorld(model, capacity_objects=9999)), []
+    for number, length in enumerate((21, 2, 13, 1, 20)):
+        kept = simulate_piece(engine, kept, range(50 * number + 3, 50 * number + 3 + length))
+        for _ in range(idle_steps):
+            engine.step()
+        if is_evicted:
+            engine.forget()
+    engine.scheduler.finish_requests(None, RequestStatus.FINISHED_ABORTED)
+    engine.drain()
+    before = engine.counters()["tokens_restored"]
+    if idle_steps and is_evicted and not options:
+        assert before >= 16 + 24 + 32
+    if not options:
+        engine.forget()
+        engine.add([*kept, 7], 2)
+        engine.drain()
+        assert engine.counters()["tokens_restored"] - before == 64
+
+
+@pytest.mark.parametrize(
+    "params", [{"max_offload_tokens": 0}, {"lmcache.skip_save": True}, {"mrope_position_delta": 9}]
+)
+@pytest.mark.parametrize("options", [{}, {"lazy_offload": True}], ids=str)
+def test_from_a_piece_with_other_parameters_on_no_kv_reaches_others(make_rig, params, options):
+    rig = make_rig(blocks=24, **options)
+    stream = rig.add("stream", FIRST, resumable=True)
+    rig.run()
+    rig.add("stream", SECOND, resumable=True, extra_args={"kv_transfer_params": params})
+    rig.add("stream", range(300, 340), resumable=True)
+    end_stream(rig)
+    assert len(stream.prompt_token_ids) == 120
+    same = rig.add("same", stream.prompt_token_ids)
+    assert rig.scheduler.kv_cache_manager.get_computed_blocks(same)[1] == whole_blocks(FIRST)
+    rig.abort("same")
+    rig.side.store_deferred()
+    rig.run()
+    assert rig.side.counters()["tokens_stored"] == whole_blocks(FIRST)
+
+
+def test_pieces_with_the_same_parameters_keep_their_hits(make_rig):
+    rig, limit = make_rig(), {"kv_transfer_params": {"max_offload_tokens": 64}}
+    for piece in (FIRST, SECOND):
+        rig.serve("stream", piece, resumable=True, extra_args=limit)
+    end_stream(rig)
+    rig.forget_local()
+    assert hit(rig, [*FIRST, *SECOND]) == 64
 
 
 @pytest.mark.skipif(vllm_is_before(0, 35), reason="hashes cover no tokens after their block")

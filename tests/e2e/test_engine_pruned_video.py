@@ -42,7 +42,7 @@ def run(family, tmp_path_factory):
         check=False,
     )
     assert done.returncode == 0, done.stdout[-4000:]
-    return json.loads((folder / "answers.json").read_text()) | {"log": done.stdout}
+    return json.loads((folder / "answers.json").read_text())
 
 
 @pytest.fixture
@@ -95,5 +95,12 @@ def test_a_lone_image_gets_no_blocks_of_a_prompt_with_several(run, family):
     assert old["tokens"] != right["tokens"] or family == "Qwen3VL"
 
 
-def test_the_engine_warns_once(run):
-    assert run["log"].count("with --video-pruning-rate, a hit in vLLM's own prefix cache") == 1
+def test_a_hit_in_the_cache_of_vllm_changes_no_answer(run, restored):
+    assert each(run["on the GPU"], "tokens") == each(run["first"], "tokens")
+    assert each(run["on the GPU"], "restored") == restored
+
+
+def test_a_name_for_another_image_misses_and_one_for_the_same_image_hits(run):
+    right, old, *new = run["named"]
+    assert [one["tokens"] for one in new] == [right["tokens"]] * 3 != [old["tokens"]] * 3
+    assert [one["restored"] for one in new] == [32, 128, 128]

@@ -10,7 +10,7 @@ from umbp.sim.releases import vllm_is_before
 
 
 def stream(engine, name, pieces, **sampling):
-    """Sends pieces as ``AsyncLLM`` does, and returns the prompt that vLLM has made of them."""
+    """Sends pieces as ``AsyncLLM`` does, and returns vLLM's prompt, and its last answer."""
     from vllm import SamplingParams
 
     client, process = engine._client, engine._engine.input_processor.process_inputs
@@ -22,7 +22,8 @@ def stream(engine, name, pieces, **sampling):
         client.add_request(request)
         while engine.scheduler.requests[name].status.name != "WAITING_FOR_STREAMING_REQ":
             client.get_output()
-    made = list(engine.scheduler.requests[name].prompt_token_ids)
+    session = engine.scheduler.requests[name]
+    made = list(session.prompt_token_ids), list(session.output_token_ids)
     client.abort_requests([name])
     engine.settle()
     return made
@@ -42,7 +43,7 @@ def test_a_request_goes_on_from_an_answer_whose_last_token_the_next_piece_has_re
         first = prompt(128 - ANSWER_TOKENS, seed=number)
         answer = engine.answer(first, salt="alone").tokens
         pieces = first, prompt(70, seed=10 + number)
-        streamed = engine.run(stream, f"stream {number}", pieces, max_tokens=ANSWER_TOKENS)
+        streamed, _ = engine.run(stream, f"stream {number}", pieces, max_tokens=ANSWER_TOKENS)
         assert restored_tokens(engine, [*first, *answer, 5, 6, 7]) == 96
         assert restored_tokens(engine, streamed) == full_blocks(len(streamed))
 
@@ -53,22 +54,23 @@ def state_block_tokens(engine):
 
 @pytest.mark.slow
 @pytest.mark.skipif(vllm_is_before(*LFM.release), reason="this vLLM cannot run the model")
-def test_no_request_resumes_from_a_state_that_has_a_dropped_token(engines):
-    """The state's block ends where vLLM has dropped the token, so the state still shows it."""
+def test_neither_the_next_piece_nor_another_request_resumes_from_a_dropped_token(engines):
+    """The state is short, so it shows the token that vLLM has dropped only to a short piece."""
     arguments = LFM.arguments | {"prefix_match_unit": None}
     engine = engines.process()
     engine.run(schedule_asynchronously)
     engine.start(EngineSettings(model=LFM.name, arguments=arguments), engines.models)
     end = engine.run(state_block_tokens)
-    for number in range(4):
-        pieces = prompt(end - 1, seed=number), prompt(2, seed=10 + number)
+    for number, length in enumerate((end - 1, end - 1, end + 9, end + 9)):
+        pieces = prompt(length, seed=number), prompt(2, seed=10 + number)
         stop = list(engine.answer(pieces[0], salt="alone").tokens[:1])
-        streamed = engine.run(stream, f"stop {number}", pieces, max_tokens=8, stop_token_ids=stop)
-        assert restored_tokens(engine, streamed) == 0
-    assert engine.log().count("wrong recurrent state") == 1
+        sampling = {"max_tokens": ANSWER_TOKENS, "stop_token_ids": stop}
+        streamed, answer = engine.run(stream, f"stop {number}", pieces, **sampling)
+        assert answer == list(engine.answer(streamed, salt="whole").tokens[: len(answer)])
+        assert restored_tokens(engine, streamed) == end
 
     # vLLM plans no step beyond ``max_tokens``, so this state is right.
     pieces = prompt(end - 1, seed=20), prompt(2, seed=21)
-    streamed = engine.run(stream, "length", pieces, max_tokens=1)
+    streamed, _ = engine.run(stream, "length", pieces, max_tokens=1)
     assert engine.reset_local()
     assert engine.answer(streamed).external_tokens == end

@@ -172,14 +172,14 @@ class VisionEngine:
         if hasattr(runner, "is_multimodal_pruning_enabled"):
             runner.is_multimodal_pruning_enabled = True  # The first runner sets it only on a GPU.
 
-    def ask(self, parts, text_seed, media_seed=0, *, keeps_cache=False):
-        """Answers a prompt, by default after emptying vLLM's own cache."""
+    def ask(self, parts, text_seed, media_seed=0, *, keeps_cache=False, **fields):
+        """Answers a prompt, by default after emptying vLLM's own cache. ``fields`` change it."""
         from vllm import SamplingParams
 
         assert keeps_cache or self.llm.reset_prefix_cache()
         side = self._scheduler.connector.scheduler_side
         before = side.counters()["tokens_stored"]
-        request = request_of(parts, self._token_pixels, text_seed, media_seed)
+        request = request_of(parts, self._token_pixels, text_seed, media_seed) | fields
         sampling = SamplingParams(temperature=0, max_tokens=12, ignore_eos=True)
         (output,) = self.llm.generate([request], sampling, use_tqdm=False)
         while self._scheduler.has_requests():
@@ -191,8 +191,15 @@ class VisionEngine:
             "stored": side.counters()["tokens_stored"] - before,
         }
 
-    def ask_all(self):
-        return {name: self.ask(parts, name) for name, parts in PROMPTS.items()}
+    def ask_all(self, **fields):
+        return {name: self.ask(parts, name, **fields) for name, parts in PROMPTS.items()}
+
+    def ask_with_name(self, media_seed, **fields):
+        """Answers a prompt with the image "photo". vLLM has none of its caches from before."""
+        self.llm.reset_mm_cache()
+        self.llm.llm_engine.reset_encoder_cache()
+        name = {"multi_modal_uuids": {"image": ["photo"]}}
+        return self.ask(PROMPTS["wide image"], "named", media_seed, **name | fields)
 
 
 def main(family, folder):
@@ -200,6 +207,12 @@ def main(family, folder):
     from umbp.connector.scheduler.reusable import ALL, ReusableKv
 
     answers = {"first": engine.ask_all(), "again": engine.ask_all()}
+    engine.ask_all(keeps_cache=True)
+    answers["on the GPU"] = engine.ask_all(keeps_cache=True)
+    answers["named"] = [engine.ask_with_name(2, multi_modal_uuids=None, cache_salt="right")]
+    answers["named"] += [engine.ask_with_name(seed) for seed in (1, 2, 2)]
+    only_name = {"multi_modal_data": {"image": [None]}, "multi_modal_uuids": {"image": ["photo"]}}
+    answers["named"].append(engine.ask(PROMPTS["wide image"], "named", **only_name))
     parts = [2 * BLOCK_TOKENS - 1, WIDE, 50]
     answers["another image"] = [engine.ask(parts, "question", seed) for seed in (1, 2)]
     assert engine.llm.reset_prefix_cache(reset_connector=True)

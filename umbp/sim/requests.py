@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Requests as their clients see them, their media, and ids that hash alike in every process."""
 
+import hashlib
 import itertools
 from collections.abc import Sequence
 from typing import Any, Final
@@ -50,7 +51,8 @@ def media_in(prompt: Sequence[int]) -> list[MultiModalFeatureSpec]:
         length = len(list(run))
         if modality := _MODALITIES.get(token):
             position = PlaceholderRange(offset, length)
-            items.append(MultiModalFeatureSpec(None, modality, modality, position))
+            digest = hashlib.sha256(modality.encode()).hexdigest()
+            items.append(MultiModalFeatureSpec(None, modality, digest, position))
         offset += length
     return items
 

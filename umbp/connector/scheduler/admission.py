@@ -13,6 +13,7 @@ from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.reusable import ALL
 from umbp.connector.scheduler.views import BlockTable
+from umbp.connector.vllm_compat.scheduler import is_isolated
 from umbp.errors import UsageError
 from umbp.fsm import (
     BlocksGranted,
@@ -123,7 +124,8 @@ class Admission:
                 unstored = max(0, computed - context.load_begin_tokens)
                 if unstored and had_kv:
                     handed_over.append(context)
-            end = self._options.reusable.end_tokens(request)
+            # A later piece of a streaming prompt can lower the limit of the lookup.
+            end = 0 if is_isolated(request) else self._options.reusable.end_tokens(request)
             limit = None if end == ALL else end
             self._driver.give(
                 ComputeAdmitted(context.request_id, computed, unstored, store_end, limit)

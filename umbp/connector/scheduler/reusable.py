@@ -1,67 +1,66 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Says how much of a request's KV is reusable. umbp neither stores nor restores the rest.
+"""Says how much of a request's KV is reusable. No hit goes beyond it, and no store.
 
 KV is reusable if its block hashes name all that it depends on, and if vLLM goes on after a hit as
 it would after computing it. contributing/rare-cases.md explains each case in which this fails.
 """
 
-import itertools
+import secrets
 import sys
 from typing import Final
 
 import attrs
 
 from umbp.connector.scheduler.views import Request
-from umbp.connector.vllm_compat.positions import Positions, hash_image_apart, is_hashed_apart
-from umbp.connector.vllm_compat.streaming import private_from_tokens
+from umbp.connector.vllm_compat.media_hashes import hash_media, is_hashed_alone
+from umbp.connector.vllm_compat.positions import Positions
+from umbp.connector.vllm_compat.scheduler import give_own_salt
 
 ALL: Final = sys.maxsize
 
 
 @attrs.define(eq=False)
 class ReusableKv:
-    """Finds where a request's KV stops being reusable, as it can with images or streaming input.
+    """Finds where a request's KV stops being reusable, as it can with pruned videos.
 
     It reads a request when that is looked up, starts or ends, and in no other step.
     """
 
     _positions: Positions = attrs.Factory(Positions)
+    _secret: str = attrs.field(factory=secrets.token_hex, init=False, repr=False)
+
+    @property
+    def limits_gpu_hits(self) -> bool:
+        """Whether vLLM's own cache can hold KV of a request that is not reusable for it."""
+        return self._positions.are_pruned
 
     def arrive(self, request: Request) -> None:
-        """Gives a request with a lone image other block hashes, if the model prunes media tokens.
+        """Gives a request other block hashes, if vLLM's do not name all that its KV depends on.
 
-        It does so only if the request's positions stay right. The same image has other positions if
-        another item follows it. vLLM's cache and the KV of earlier releases have such blocks under
-        vLLM's own hashes. Call this before vLLM looks for the request's blocks.
+        Otherwise, other requests would find its blocks in vLLM's own cache, and store them. Call
+        this before vLLM looks for the request's blocks.
         """
-        if not self._positions.are_pruned or len(request.mm_features) != 1 or request.resumable:
-            return
-        if self._positions.keeps_layout(request.mm_features[0]):
-            hash_image_apart(request)
+        items = request.mm_features
+        if items or request.resumable:
+            # A pruned model gives the same image other positions if another item follows it.
+            is_alone = self._positions.are_pruned and len(items) == 1 and not request.resumable
+            is_alone = is_alone and self._positions.keeps_layout(items[0])
+            hash_media(request, self._secret, is_alone=is_alone)
+        if self._is_shifted(request):
+            give_own_salt(request)
 
     def end_tokens(self, request: Request) -> int:
         """Returns the token position where a request's reusable KV ends, or ``ALL`` for no limit.
 
         Call this before the request computes.
         """
-        end = self._end_by_positions(request)
-        if request.resumable and (private := private_from_tokens(request)) is not None:
-            return min(end, private)
-        return end
-
-    def _end_by_positions(self, request: Request) -> int:
-        items = request.mm_features
-        if self.is_shifted(request):
+        if self._is_shifted(request):
             return 0
-        if items and self._positions.are_pruned:
+        if request.mm_features and self._positions.are_pruned:
             return self._end_with_pruning(request)
-        for item, following in itertools.pairwise(items):
-            # Sound inside a video: the hashes of these blocks name only one of the two.
-            if following.mm_position.offset < item.mm_position.offset + item.mm_position.length:
-                return item.mm_position.offset
         return ALL
 
-    def is_shifted(self, request: Request) -> bool:
+    def _is_shifted(self, request: Request) -> bool:
         """Returns whether ``kv_transfer_params`` shift a request's positions, unseen by its hashes.
 
         That counts only for a request with no media other than prompt embeddings.
@@ -84,6 +83,6 @@ class ReusableKv:
         if others:
             # Where vLLM puts the later items depends on the token at which a step begins.
             return 0
-        if is_hashed_apart(request):
+        if is_hashed_alone(request):
             return ALL
         return max(0, first.mm_position.offset - 1)  # Its start token belongs to it.

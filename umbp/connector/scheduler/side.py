@@ -39,6 +39,7 @@ from umbp.connector.scheduler.miss_explainer import MissExplainer
 from umbp.connector.scheduler.outcomes import Outcomes
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.records import StepRecord
+from umbp.connector.scheduler.request_limits import warn_of_unreadable
 from umbp.connector.scheduler.resets import Resets
 from umbp.connector.scheduler.retention.lazy import LazyCounters, open_lazy_stores
 from umbp.connector.scheduler.retention.policy import PoolBlocks
@@ -150,8 +151,10 @@ class SchedulerSide:
         if rules.hash_tokens != unit:
             raise UsageError(f"vLLM hashes {rules.hash_tokens} tokens at a time, umbp {unit}")
         client, why_off = self._lookups, MissCause.LOOKUPS_OFF
-        if not scheduler.may_transfer:
-            client, why_off = None, MissCause.FOREIGN_SCHEDULER
+        is_known = not any(group.unknown_classes for group in rules.groups)
+        if not (scheduler.may_transfer and is_known):
+            client = None
+            why_off = MissCause.FOREIGN_SCHEDULER if is_known else MissCause.UNKNOWN_MANAGER
             self._options = attrs.evolve(self._options, store=False)
         elif client is not None:
             if local_hits is not None:
@@ -167,6 +170,8 @@ class SchedulerSide:
                     clock=self._clock,
                 )
         self._scheduler, self._pause = scheduler, pause
+        if (reusable := self._options.reusable).limits_gpu_hits:
+            scheduler.limit_gpu_hits(reusable.end_tokens, reusable.fatal_tokens)
         if rules.checkpoints is not None and not rules.checkpoints.in_outputs:
             self._options = attrs.evolve(self._options, save_decode_cache=False)
         if self._is_watched and not scheduler.can_restart:
@@ -189,8 +194,11 @@ class SchedulerSide:
             clock=self._clock,
         )
         self._rules, self._block_pool, self._pins = rules, block_pool, BlockPins(block_pool)
+        cut = (one.block_tokens for one in rules.groups if one.is_fine and not one.is_state)
         self._options = attrs.evolve(
-            self._options, stores_decode_kv=self._refreshes.stores_decode_kv
+            self._options,
+            stores_decode_kv=self._refreshes.stores_decode_kv,
+            copied_tokens=max(cut, default=1),
         )
         self._capacity_misses = CapacityMisses(
             rules,
@@ -284,10 +292,8 @@ class SchedulerSide:
         """
         self._resets.follow_others()
         self._ignored_hints.look(request)
+        warn_of_unreadable(request)
         self._options.reusable.arrive(request)
-        if self._options.reusable.is_shifted(request) and not request.cache_salt:
-            # Other requests would find its blocks in vLLM's own cache, and store them.
-            self._scheduler.isolate(request)
         context = self._arrive(request)
         if self.adapters is not None and context.adapter is not None:
             self.adapters.name(context.adapter)

@@ -5,9 +5,8 @@ Sources: ``recompute_mrope_positions`` in vLLM's multimodal/video_prune/evs.py, 
 in all supported releases, and its callers in both model runners.
 """
 
-import dataclasses
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final, Protocol
 
 import attrs
 
@@ -19,8 +18,6 @@ _EXACT_SIDE: Final = 256
 
 Positions travel as columns of an image's embeddings, and bfloat16 rounds larger numbers.
 """
-_ALONE: Final = ":umbp-alone"
-"""The suffix of a lone image's identifier in its block hashes. Stored KV depends on it."""
 
 
 class Placeholder(Protocol):
@@ -42,6 +39,7 @@ class MediaItem(Protocol):
 
     modality: str
     identifier: str
+    mm_hash: str | None
     mm_position: Placeholder
     data: Mapping[str, _Field] | None
 
@@ -93,30 +91,3 @@ class Positions:
         Since 0.35, a prefill engine sends this field to a decode engine that gets no images.
         """
         return self.has_mrope and bool(params and params.get("mrope_position_delta"))
-
-
-@attrs.frozen
-class _LoneImageHasher:
-    """A block hasher that adds a suffix to the identifier of a lone image, only for the hashes."""
-
-    _hash_blocks: Callable[[Any], list[bytes]]
-
-    def __call__(self, request: Any) -> list[bytes]:
-        (image,) = items = request.mm_features
-        request.mm_features = [dataclasses.replace(image, identifier=image.identifier + _ALONE)]
-        try:
-            return self._hash_blocks(request)
-        finally:
-            request.mm_features = items
-
-
-def hash_image_apart(request: Any) -> None:
-    """Gives a request other block hashes from its only image on."""
-    if not is_hashed_apart(request):  # Another connector of umbp may have done it.
-        request._block_hasher = _LoneImageHasher(request._block_hasher)
-        request.block_hashes.clear()
-        request.update_block_hashes()
-
-
-def is_hashed_apart(request: Any) -> bool:
-    return isinstance(request._block_hasher, _LoneImageHasher)

@@ -2,6 +2,7 @@
 """Reaches vLLM's scheduler where the connector interface has no hook."""
 
 import contextlib
+import copy
 import functools
 import itertools
 import secrets
@@ -26,7 +27,8 @@ from umbp.connector.vllm_compat.patching import (
 from umbp.connector.vllm_compat.running import calling_executor
 from umbp.connector.vllm_compat.window import window_over_both_queues
 
-_ISOLATED: Final = ":umbp-isolated"
+_ISOLATED: Final = f":umbp-isolated-{secrets.token_hex(8)}"
+"""The end of the salt of an isolated request. It is random, because clients choose salts."""
 
 
 class PinOwner(Protocol):
@@ -50,6 +52,24 @@ class _AnyScheduler:
         self._stop: contextlib.ExitStack | None = None
         self._hidden_failures: list[Any] = []
         self._loaded_again: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._patches = contextlib.ExitStack()
+
+    def close(self) -> None:
+        self._patches.close()
+
+    def limit_gpu_hits(
+        self, end_tokens: Callable[[Any], int], fatal_tokens: Callable[[Any], int | None]
+    ) -> None:
+        """Ends vLLM's own hit at a request's ``end_tokens``, and never at ``fatal_tokens``."""
+
+        def search(plain: Callable[..., Any], /, request: Any, *args: Any, **kwargs: Any) -> Any:
+            found = plain(_shortened(request, end_tokens(request)), *args, **kwargs)
+            if found[1] and found[1] == fatal_tokens(request):
+                found = plain(_shortened(request, found[1] - 1), *args, **kwargs)
+            return found
+
+        for name in ("get_computed_blocks", "get_computed_blocks_for_connector"):
+            self._patches.enter_context(intercept(self._manager, name, search))
 
     def extend_window(self) -> contextlib.AbstractContextManager[None]:
         """Returns a context in which the admission window also sorts the requests that may load."""
@@ -160,7 +180,7 @@ class ForeignScheduler(_AnyScheduler):
     def _nothing(self, *_: object) -> Any:
         return None
 
-    local_hits = drop_reservation = reset_despite_pins = close = _nothing
+    local_hits = drop_reservation = reset_despite_pins = _nothing
     start_over = restart = hide_old_kv = evict = cache_again = isolate = _nothing
     on_fault = recover = _nothing
 
@@ -174,7 +194,6 @@ class VllmScheduler(_AnyScheduler):
         super().__init__(scheduler, scheduler.kv_cache_manager)
         self.batch = VllmBatch(scheduler)
         self._pin_owners: list[PinOwner] = []
-        self._reset_patch = contextlib.ExitStack()
         # The true count of preemptions of each request that ``restart`` has hidden it for.
         self._restarted: dict[Any, int] = {}
         self._fault_listeners: list[Callable[[], None]] = []
@@ -224,12 +243,12 @@ class VllmScheduler(_AnyScheduler):
         """
         if not self._pin_owners:
             patch = intercept(self._scheduler, "reset_prefix_cache", self._reset)
-            self._reset_patch.enter_context(patch)
+            self._patches.enter_context(patch)
         self._pin_owners.append(owner)
 
     def close(self) -> None:
         self._pin_owners.clear()
-        self._reset_patch.close()
+        super().close()
 
     def _reset(
         self, reset: Any, /, reset_running_requests: bool = False, *args: Any, **kwargs: Any
@@ -335,10 +354,7 @@ class VllmScheduler(_AnyScheduler):
         # vLLM keeps auxiliary outputs under the hashes that a request has had so far.
         if getattr(self._scheduler, "aux_output_connector", None) is not None:
             return False
-        if not is_isolated(request):
-            request.cache_salt = f"{request.cache_salt or ''}{secrets.token_hex(16)}{_ISOLATED}"
-            request.block_hashes.clear()
-            request.update_block_hashes()
+        give_own_salt(request)
         return True
 
     # ------------------------------------------------------------ failed steps
@@ -395,6 +411,16 @@ def _no_room(allocate: Callable[..., Any], /, request: Any, *args: Any, **kwargs
     return allocate(request, *args, **kwargs) if is_running else None
 
 
+def _shortened(request: Any, hit_tokens: int) -> Any:
+    """Returns a request for a search whose hit has at most ``hit_tokens``."""
+    if hit_tokens >= request.num_tokens - 1:
+        return request
+    # vLLM leaves out the last token. Only some releases take a limit as an argument.
+    short = copy.copy(request)
+    short._all_token_ids = range(hit_tokens + 1)
+    return short
+
+
 def evict_hashes(pool: Any, block_hashes: Iterable[bytes], groups: Iterable[int]) -> None:
     """Removes the blocks with these hashes in these groups from vLLM's ``BlockPool``."""
     for block_hash, group in itertools.product(block_hashes, groups):
@@ -403,7 +429,15 @@ def evict_hashes(pool: Any, block_hashes: Iterable[bytes], groups: Iterable[int]
             pool.evict_blocks({block.block_id for block in found})
 
 
+def give_own_salt(request: Any) -> None:
+    """Adds a secret to a request's cache salt, so that it shares no block hash with another one."""
+    if not is_isolated(request):
+        request.cache_salt = f"{request.cache_salt or ''}{secrets.token_hex(16)}{_ISOLATED}"
+        request.block_hashes.clear()
+        request.update_block_hashes()
+
+
 def is_isolated(request: Any) -> bool:
-    """Returns whether ``VllmScheduler.isolate`` has cut a request off from all others."""
+    """Returns whether ``give_own_salt`` has cut a request off from all others."""
     salt: str | None = getattr(request, "cache_salt", None)
     return salt is not None and salt.endswith(_ISOLATED)
