@@ -107,15 +107,12 @@ def test_a_known_kind_agrees_with_the_running_manager_and_gets_no_warning(name, 
 
 
 @with_managers
-@pytest.mark.parametrize(
-    ("base", "guess"),
-    [("FullAttentionManager", "full attention"), ("ChunkedLocalAttentionManager", "a window")],
-)
-def test_an_unknown_manager_is_served_with_one_warning(base, guess, caplog):
+@pytest.mark.parametrize("base", ["FullAttentionManager", "ChunkedLocalAttentionManager"])
+def test_an_unknown_manager_gets_one_warning(base, caplog):
     plugin = plugin_of(classes()[base])
     assert len(rules_of(group_of(plugin), group_of(plugin)).groups) == 2
     (record,) = caplog.records
-    assert f"cache manager Plugin, and treats its layers as {guess};" in record.getMessage()
+    assert "cache manager Plugin, so it stores and restores nothing;" in record.getMessage()
 
 
 @with_managers

@@ -588,11 +588,9 @@ def _groups(coordinator: Any, hash_tokens: int, sparse_groups: frozenset[int]) -
 
 
 def _warn_of_unknown_kinds(groups: Iterable[Group]) -> None:
-    guesses = {name: group.needs_all_blocks for group in groups for name in group.unknown_classes}
-    for name, needs_all_blocks in guesses.items():
+    if names := sorted({name for group in groups for name in group.unknown_classes}):
         logger.warning(
-            "umbp does not know the cache manager %s, and treats its layers as %s; run umbp check "
-            "against this engine, and report this with the name of the model",
-            name,
-            "full attention" if needs_all_blocks else "a window",
+            "umbp does not know the cache manager %s, so it stores and restores nothing; remove "
+            "--kv-transfer-config, and report this with the name of the model",
+            ", ".join(names),
         )

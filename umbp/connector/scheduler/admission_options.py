@@ -8,7 +8,7 @@ import attrs
 
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.reporting.miss_cause import MissCause
-from umbp.connector.scheduler import facts
+from umbp.connector.scheduler import request_limits
 from umbp.connector.scheduler.hints import invalidates_itself
 from umbp.connector.scheduler.reusable import ReusableKv
 from umbp.connector.scheduler.views import Request
@@ -30,6 +30,8 @@ class AdmissionOptions:
     stores_decode_kv: Callable[[], bool] | None = None  # None: all decode KV is stored.
     # False if umbp cannot make a request start again, as it must after a load for another adapter.
     loads_adapters: bool = True
+    # For a state inside an attention block, umbp stores this whole block, with its later tokens.
+    copied_tokens: int = 1
     reusable: ReusableKv = attrs.Factory(ReusableKv)
 
     def why_no_load(self, request: Request) -> MissCause | None:
@@ -50,10 +52,9 @@ class AdmissionOptions:
         limit, cause = rules.hit_limit(request.num_tokens, len(request.block_hashes)), _GPU_HIT
         if (reusable := self.reusable.end_tokens(request)) < limit:
             limit, cause = reusable, MissCause.NOT_REUSABLE
-        if request.kv_transfer_params:
-            allowed = local_tokens + facts.token_limit(request, "max_load_tokens")
-            if allowed < limit:
-                limit, cause = allowed, MissCause.MAX_LOAD_TOKENS
+        allowed = request_limits.load_limit(request)
+        if allowed is not None and local_tokens + allowed < limit:
+            limit, cause = local_tokens + allowed, MissCause.MAX_LOAD_TOKENS
         return limit, cause
 
     def store_end(self, request: Request) -> int:
@@ -65,6 +66,7 @@ class AdmissionOptions:
             # After a preemption, the output so far has been needed again, and may be once more.
             is_kept = self.stores_decode_kv is None or self.stores_decode_kv()
             end = end + request.max_tokens if is_kept else request.num_tokens
-        if request.kv_transfer_params:
-            end = min(end, facts.token_limit(request, "max_offload_tokens"))
+        limit = request_limits.store_limit(request)
+        if limit is not None and limit < request.num_prompt_tokens + request.max_tokens:
+            end = min(end, limit - limit % self.copied_tokens)
         return min(end, self.reusable.end_tokens(request))

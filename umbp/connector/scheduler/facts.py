@@ -1,19 +1,16 @@
 # SPDX-License-Identifier: Apache-2.0
 """Stateless functions that find the facts from which the core decides a request's admission."""
 
-import logging
-import sys
 from collections.abc import Sequence
 from typing import Final
 
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.kv.hits import NULL_BLOCK_ID, Group
+from umbp.connector.scheduler.request_limits import load_limit
 from umbp.connector.scheduler.views import BlockPool, BlockTable, Request
 from umbp.connector.vllm_compat import may_read_external_kv
 from umbp.fsm import Core, RequestContext, TransferLease
 from umbp.fsm.waits import is_coming
-
-logger = logging.getLogger(__name__)
 
 _SHARE: Final = 4
 """A request waits for another's load only if it needs at least ``1 / _SHARE`` of the load's tokens.
@@ -150,21 +147,4 @@ def limits_loads(request: Request) -> bool:
 
     The misses of such a request say nothing about the pool.
     """
-    params = request.kv_transfer_params or ()
-    return "max_load_tokens" in params or not may_read_external_kv(request)
-
-
-def token_limit(request: Request, name: str) -> int:
-    """Returns the limit ``name`` from ``kv_transfer_params``, or a very large number by default."""
-    limit = request.kv_transfer_params.get(name) if request.kv_transfer_params else None
-    if type(limit) is int and limit >= 0:
-        return limit
-    if limit is not None:
-        logger.warning(
-            "%s is %r in the kv_transfer_params of request %s and is ignored; set it to a number "
-            "of tokens, 0 or more",
-            name,
-            limit,
-            request.request_id,
-        )
-    return sys.maxsize
+    return load_limit(request) is not None or not may_read_external_kv(request)
