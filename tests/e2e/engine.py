@@ -6,6 +6,7 @@ engine. ``engine_process`` gives each engine its own process.
 """
 
 import contextlib
+import functools
 import inspect
 import json
 import os
@@ -352,8 +353,13 @@ class Engine:
         return self._client.engine_core.scheduler
 
     def workers(self, function: Callable[..., Any], *arguments: Any) -> list[Any]:
-        """Calls ``function(worker, *arguments)`` in every worker."""
-        results: list[Any] = self._engine.collective_rpc(function, args=arguments)
+        """Calls ``function(worker, *arguments)`` in every worker.
+
+        umbp takes only the functions of ``model_changes`` for calls that may change the model.
+        """
+        call = functools.partial(function)
+        vars(call)["umbp_keeps_kv"] = function.__module__ != "model_changes"
+        results: list[Any] = self._engine.collective_rpc(call, args=arguments)
         return results
 
     def counters(self) -> dict[str, int]:

@@ -5,7 +5,7 @@ import ctypes
 
 import numpy as np
 import pytest
-from served_plugins import WorkerCalls
+from served_plugins import WorkerCalls, keeping_kv
 
 from umbp.backends.copying.host import HostCopier
 from umbp.backends.copying.layers import HostLayerCopier, _HostLoad
@@ -14,6 +14,7 @@ from umbp.connector.worker.layers import LayerArrival
 _PATCHES = pytest.MonkeyPatch()
 
 
+@keeping_kv
 class FaultCalls(WorkerCalls):
     """vLLM adds these methods to its workers. Each fault ends the one before."""
 

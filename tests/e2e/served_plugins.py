@@ -17,6 +17,15 @@ from vllm.sampling_params import RequestOutputKind
 from umbp.backends.copying.layers import _HostLoad
 
 
+def keeping_kv(calls):
+    """Declares that the methods of a class change no KV, apart from ``flip_weights``."""
+    for name, method in vars(calls).items():
+        if callable(method) and name != "flip_weights":
+            method.umbp_keeps_kv = True
+    return calls
+
+
+@keeping_kv
 class WorkerCalls:
     """vLLM adds these methods to its workers."""
 

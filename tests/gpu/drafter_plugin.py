@@ -3,7 +3,7 @@
 
 from family_models import fill_weights
 from random_model import register_random_loader
-from served_plugins import WorkerCalls
+from served_plugins import WorkerCalls, keeping_kv
 
 
 def fill_sharply(model):
@@ -17,6 +17,7 @@ def fill_sharply(model):
 register_random_loader(fill_sharply)
 
 
+@keeping_kv
 class DrafterCalls(WorkerCalls):
     def record_drafts(self):
         drafter, self._drafts = self.model_runner.speculator, []

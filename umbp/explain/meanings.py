@@ -100,6 +100,17 @@ MEANINGS: Final = {
         "fingerprint of the source code of all layers",
         "run the same vLLM, PyTorch, plugins and remote code",
     ),
+    "patches": Meaning(
+        "fingerprint of the hooks and functions of a plugin or a program",
+        "run both with the same plugins",
+    ),
+    "alone": Meaning(
+        "random, because umbp cannot know what the engine computes",
+        "follow the warning at the engine's start, or remove object_key_prefix",
+    ),
+    "fixes": Meaning(
+        "marks an engine for which umbp 0.13 could store wrong KV", "run umbp 0.15 or later in both"
+    ),
     "other_ranks": Meaning(
         "where a rank differs from rank 0", "set up all hosts of an engine alike"
     ),

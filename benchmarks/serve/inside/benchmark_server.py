@@ -73,6 +73,10 @@ class WorkerCalls:
         self._second_stream.synchronize()
 
 
+for _method in filter(callable, vars(WorkerCalls).values()):
+    vars(_method)["umbp_keeps_kv"] = True  # Or umbp would take each call for new weights.
+
+
 def _end_with_benchmark() -> None:
     """Frees the GPU if the benchmark is killed, which closes this process's input."""
     os.read(0, 1)

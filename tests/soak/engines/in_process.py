@@ -88,6 +88,9 @@ def _make_buffers(worker: Any) -> None:
         )
 
 
+vars(_make_buffers)["umbp_keeps_kv"] = True
+
+
 def _greedy(length: int, **more: Any) -> Any:
     from vllm import SamplingParams
 

@@ -99,9 +99,8 @@ class Trainer:
 
     def reset_plainly(self) -> None:
         """Without a change, umbp keeps its KV, also if the trainer has written the same values."""
-        if self._chance.random() < 0.5:
-            # Before a reset, ``apply_model`` counts as a change.
-            self._write_weights(self._now.weights, "collective_rpc")
+        if self._chance.random() < 0.5 and self._setup.ranks * self._setup.stages == 1:
+            self._write_weights(self._now.weights)  # Any call would count as a change.
         elif self._chance.random() < 0.5:
             self._each(Trained.look)
         self._now.settle()

@@ -67,7 +67,7 @@ class Trained(InProcess):
         self.process.call(_in_workers, _aim, weights)
 
     def look(self) -> None:
-        self.process.call(_in_model, "collective_rpc", _look)
+        self.process.call(_in_workers, _look)
 
     def reset_running(self) -> bool:
         return self.process.call(_reset_running)
@@ -253,8 +253,12 @@ def _aim(_: Any, weights: int) -> None:
     _Steering.negated = NORMS.get(weights)
 
 
-def _look(model: Any) -> None:
-    assert all(one.isfinite().all() for one in model.parameters())
+def _look(worker: Any) -> None:
+    assert all(one.isfinite().all() for one in worker.get_model().parameters())
+
+
+for _call in (_look, _add_tensors, _teach_loader):  # umbp follows adapters in its own way.
+    vars(_call)["umbp_keeps_kv"] = True
 
 
 def _reset_running() -> bool:

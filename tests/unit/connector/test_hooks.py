@@ -30,12 +30,12 @@ def test_a_supported_vllm_has_every_hook():
 
 
 def test_a_method_outside_the_table_is_not_replaced():
-    add_request = Scheduler.add_request
-    with pytest.raises(LookupError, match="may not replace add_request; add a row"):
-        patching.intercept_class(Scheduler, "add_request", print)
-    with pytest.raises(LookupError), patching.intercept(Scheduler, "add_request", print):
+    plain = Scheduler.get_request_counts
+    with pytest.raises(LookupError, match="may not replace get_request_counts; add a row"):
+        patching.intercept_class(Scheduler, "get_request_counts", print)
+    with pytest.raises(LookupError), patching.intercept(Scheduler, "get_request_counts", print):
         pass
-    assert Scheduler.add_request is add_request
+    assert Scheduler.get_request_counts is plain
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ class Listed(NamedTuple):
     is_ours: bool
     options: dict[str, Any]
     depth: int
+    role: str | None = None
 
 
 def listed_connectors(transfer: object, depth: int = 0) -> list[Listed]:
@@ -37,7 +38,7 @@ def listed_connectors(transfer: object, depth: int = 0) -> list[Listed]:
     else:
         has_our_class = not has_own_umbp(full_version())
     is_ours = name == CONNECTOR or (name == OLD_CONNECTOR and has_our_class)
-    return [Listed(name, is_ours, extra, depth)]
+    return [Listed(name, is_ours, extra, depth, given.get("kv_role"))]
 
 
 def engine_config(vllm_config: Any) -> Any:

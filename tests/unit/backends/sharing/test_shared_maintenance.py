@@ -114,7 +114,7 @@ def test_a_reset_outlasts_the_host_on_a_disk_of_0_10(host, who, request):
 def test_a_reset_that_no_disk_has_got_fails_and_the_next_server_copies_it(host, without_mount):
     server = host.serve(**host.disk())
     SharedPoolBackend.label_kv_on_disk(host.options(None), NAMESPACE, {"a": 1}, "model")
-    assert own_folder(host.folder / "disk").load_manifest(NAMESPACE) == ("model", {"a": 1})
+    assert own_folder(host.folder / "disk").load_manifest(NAMESPACE)[:2] == ("model", {"a": 1})
     source, other = epoch_of(host), epoch_of(host)
     before = source.advance()
     end(server)
