@@ -90,7 +90,7 @@ def parse_options(
     """Returns an instance of each option class, filled with the user's options in ``raw``."""
     if not isinstance(raw, Mapping):
         raise ConfigError(
-            f"{where} is {show_value(raw)}, expected an object with option names as keys"
+            f"{where} is {show_refused(raw)}, expected an object with option names as keys"
         )
     owners = _owners(option_types)
     raw = drop_retired(raw, owners)
@@ -297,7 +297,7 @@ def _refusal(
     if unit == SIZE:
         suffix = ' (bytes, or a size such as "32GiB")'
     return ConfigError(
-        f"{where}: option {attribute.name} is {show_value(value)}, expected {expected}{suffix}"
+        f"{where}: option {attribute.name} is {show_refused(value)}, expected {expected}{suffix}"
     )
 
 
@@ -325,6 +325,14 @@ def _range(minimum: float | None, maximum: float | None) -> str:
     if minimum is not None:
         return f"at least {minimum}"
     return f"at most {maximum}" if maximum is not None else ""
+
+
+def show_refused(value: Any) -> str:
+    """Returns a number or a truth value, and else only the type: the value could be a secret."""
+    if value is None or isinstance(value, int | float):
+        return show_value(value)
+    kinds = {str: "unusable text", list: "a list", dict: "an object"}
+    return kinds.get(type(value), f"of type {type(value).__name__}")
 
 
 def show_value(value: Any) -> str:

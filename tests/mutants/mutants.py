@@ -352,6 +352,20 @@ MUTANTS: Final = (
         ("tests/cases/test_other_connectors.py",),
     ),
     Mutant(
+        "a client's text acts on the log",
+        "umbp/utils/text.py",
+        "as_text(line), ()",
+        "line, ()",
+        ("tests/unit/test_text.py",),
+    ),
+    Mutant(
+        "a client's text acts on a table",
+        "umbp/cli/console.py",
+        "return Text(as_text(text))",
+        "return Text(text)",
+        ("tests/unit/test_text.py",),
+    ),
+    Mutant(
         "a producer restores nothing",
         "umbp/connector/setup.py",
         "    if options.enable_lookup:",

@@ -71,7 +71,7 @@ def test_a_size_may_have_a_unit(text: str, size: int) -> None:
         size_bytes: int | None = option(None, help="Size.", unit="bytes", minimum=1)
 
     assert parse_options({"size_bytes": text}, Big) == (Big(size_bytes=size),)
-    assert "option node is '1KiB'" in refusal({"node": "1KiB"})
+    assert "option node is unusable text" in refusal({"node": "1KiB"})
 
 
 @pytest.mark.parametrize(
@@ -146,7 +146,9 @@ def test_a_rate_may_end_in_per_second(name, typed, value):
     ],
 )
 def test_only_a_rate_may_end_in_per_second_and_only_once(name, typed):
-    assert f"option {name} is {typed!r}, expected" in refusal({name: typed}, Engine, Pool, Rates)
+    assert f"option {name} is unusable text, expected" in refusal(
+        {name: typed}, Engine, Pool, Rates
+    )
 
 
 def test_a_value_with_two_meanings_is_refused_with_both():
@@ -186,23 +188,23 @@ def test_null_is_taken_where_the_annotation_has_it() -> None:
     [
         ("lookup_timeout_ms", True, "is true, expected int at least 1 (ms)"),
         ("lookup_timeout_ms", 1.5, "is 1.5, expected int at least 1 (ms)"),
-        ("lookup_timeout_ms", "1m", "is '1m', expected int at least 1 (ms)"),
+        ("lookup_timeout_ms", "1m", "is unusable text, expected int at least 1 (ms)"),
         ("lookup_timeout_ms", 0, "is 0, expected at least 1 (ms)"),
         ("lookup_async", 2, "is 2, expected bool"),
-        ("lookup_async", "maybe", "is 'maybe', expected bool"),
-        ("backend", b"memory", "is b'memory', expected str"),
-        ("backend", ["memory"], "is ['memory'], expected str"),
+        ("lookup_async", "maybe", "is unusable text, expected bool"),
+        ("backend", b"memory", "is of type bytes, expected str"),
+        ("backend", ["memory"], "is a list, expected str"),
         ("node", -1, "is -1, expected at least 0"),
-        ("node", "0-1", "is '0-1', expected int at least 0, or null"),
+        ("node", "0-1", "is unusable text, expected int at least 0, or null"),
         ("capacity_bytes", -4, "is -4, expected from 1 to 1000" + SIZE),
         ("capacity_bytes", 1001, "is 1001, expected from 1 to 1000" + SIZE),
         ("capacity_bytes", "1KiB", "is 1024, expected from 1 to 1000" + SIZE),
-        ("capacity_bytes", "1XB", "is '1XB', expected int from 1 to 1000" + SIZE),
+        ("capacity_bytes", "1XB", "is unusable text, expected int from 1 to 1000" + SIZE),
         ("high", 1.5, "is 1.5, expected from 0 to 1"),
         ("high", math.nan, "is nan, expected a finite number"),
         ("high", math.inf, "is inf, expected a finite number"),
         ("high", 10**400, "expected a smaller number"),
-        ("mode", "slow", 'is \'slow\', expected one of "fast", "safe"'),
+        ("mode", "slow", 'is unusable text, expected one of "fast", "safe"'),
         ("mode", 3.5, 'is 3.5, expected one of "fast", "safe"'),
     ],
 )
@@ -259,7 +261,7 @@ def test_a_required_option_must_be_given() -> None:
 def test_range_and_choices_hold_for_direct_construction_too() -> None:
     with pytest.raises(ConfigError, match="capacity_bytes is 0"):
         Pool(capacity_bytes=0)
-    with pytest.raises(ConfigError, match="mode is 'slow'"):
+    with pytest.raises(ConfigError, match="mode is unusable text"):
         Pool(mode="slow")
 
 

@@ -8,6 +8,7 @@ of the same name, neither can be used, apart from ``_LATER_NAMES``.
 import difflib
 import importlib.metadata
 import inspect
+import re
 from typing import Any, Final, cast
 
 import attrs
@@ -59,8 +60,10 @@ def find_backend(name: str) -> type[Backend]:
         known = ", ".join(map(str, installed))
         near = difflib.get_close_matches(name, [backend.name for backend in installed], n=1)
         hint = _HINTS.get(name.lower(), f"did you mean {near[0]}? " if near else "")
+        # An address in place of a name may have a password.
+        shown = repr(name) if re.fullmatch(r"[\w .-]{0,30}", name) else "a name"
         raise ConfigError(
-            f"option backend is {name!r}, which is not installed; "
+            f"option backend is {shown}, which is not installed; "
             + hint
             + f"installed: {known or 'none, so reinstall umbp'}"
         )

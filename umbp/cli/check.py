@@ -1,13 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
 """``umbp check``: tests the restores of a running server."""
 
-import json
 import sys
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from umbp.cli.console import open_console, print_rows, progress_line
+from umbp.cli.console import open_console, print_json, print_rows, progress_line, say
 
 if TYPE_CHECKING:
     from umbp.check.run import Findings
@@ -64,10 +63,10 @@ def check(
         timeout_s=timeout,
     )
     with progress_line(sys.stderr) as show:
-        operator = Operator(lambda line: print(line, file=sys.stderr), show, agrees)
+        operator = Operator(lambda line: say(line, file=sys.stderr), show, agrees)
         findings = run_check(settings, operator)
     if as_json:
-        print(json.dumps(report.as_json(findings), indent=2))
+        print_json(report.as_json(findings))
     else:
         _print(findings)
     return findings.verdict.result.value
@@ -78,15 +77,15 @@ def _print(findings: "Findings") -> None:
 
     for outcome in findings.outcomes:
         if len(findings.outcomes) > 1:
-            print(f"\nengine {outcome.engine}: {outcome.verdict.result.name.lower()}")
+            say("", f"engine {outcome.engine}: {outcome.verdict.result.name.lower()}")
         if outcome.conversations is not None:
-            print()
+            say()
             rows = report.table(outcome)
             console = open_console(sys.stdout)
             console.width = max(console.width, 120)  # A narrow table would cut numbers short.
             print_rows(console, report.COLUMNS, rows, numbers=True)
-            print("", *report.notes(outcome), sep="\n")
+            say("", *report.notes(outcome))
     verdict = findings.verdict
-    print(f"\n{verdict.result.name.lower()}: {verdict.cause}")
+    say("", f"{verdict.result.name.lower()}: {verdict.cause}")
     if verdict.step:
-        print(f"next: {verdict.step}")
+        say(f"next: {verdict.step}")

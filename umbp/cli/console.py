@@ -1,20 +1,26 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Prints tables and progress to the terminal, and sends what vLLM prints to a log file."""
+"""Prints lines, tables and progress, and sends what vLLM prints to a log file.
+
+All output of the commands passes through here, so that foreign text stays text.
+"""
 
 import contextlib
+import json
 import os
 import sys
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TextIO, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TextIO, TypeVar
 
 from umbp.errors import ConfigError, UmbpError
+from umbp.utils.text import as_text
 
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
+    from rich.text import Text
 
 T = TypeVar("T")
 
@@ -28,11 +34,25 @@ class RunFailed(Exception):
     """A run of vLLM failed. The message says why, in one line."""
 
 
-def open_console(stream: TextIO) -> "Console":
-    from rich.console import Console
+def say(*lines: str, file: TextIO | None = None) -> None:
+    """Prints each argument as one line, or else an empty line."""
+    print(*map(as_text, lines), sep="\n", file=file)
 
-    width = None if stream.isatty() else _PLAIN_COLUMNS
-    return Console(file=stream, highlight=False, width=width)
+
+def print_json(value: object) -> None:
+    print(json.dumps(value, indent=2))
+
+
+def open_console(stream: TextIO) -> "Console":
+    """Returns a console that shows each string, also in a table, as one line without markup."""
+    from rich.console import Console
+    from rich.text import Text
+
+    class PlainConsole(Console):
+        def render_str(self, text: str, **_: Any) -> Text:
+            return Text(as_text(text))
+
+    return PlainConsole(file=stream, width=None if stream.isatty() else _PLAIN_COLUMNS)
 
 
 def new_table(*, gap: int) -> "Table":
@@ -44,6 +64,13 @@ def new_table(*, gap: int) -> "Table":
     return Table(box=box.SIMPLE_HEAD, padding=(0, gap - 1, 0, 0), show_edge=False, pad_edge=False)
 
 
+def folded(text: str) -> "Text":
+    """Returns a heading or a cell whose line breaks are meant."""
+    from rich.text import Text
+
+    return Text("\n".join(map(as_text, text.split("\n"))))
+
+
 def print_rows(
     console: "Console",
     columns: Sequence[str],
@@ -52,20 +79,18 @@ def print_rows(
     numbers: bool = False,
 ) -> None:
     """Prints a table. ``numbers`` right-aligns all columns except the first."""
-    from rich.text import Text
-
     table = new_table(gap=2)
     for index, column in enumerate(columns):
-        table.add_column(column, justify="right" if numbers and index else "left")
+        table.add_column(folded(column), justify="right" if numbers and index else "left")
     for row in rows:
-        table.add_row(*(Text(cell) for cell in row))
+        table.add_row(*row)
     console.print(table)
 
 
 @contextlib.contextmanager
 def step(console: "Console", title: str) -> Iterator[None]:
     """Prints the title of a step and, when the step ends, its duration."""
-    console.print(f"{title} ... ", end="", markup=False, soft_wrap=True)
+    console.print(f"{title} ... ", end="", soft_wrap=True)
     begun_s = time.monotonic()
     ending = "failed after "
     try:
@@ -89,6 +114,7 @@ def progress_line(
     def show(text: str) -> None:
         nonlocal due_s, width
         if clock() >= due_s:
+            text = as_text(text)
             due_s, width = clock() + (0.1 if is_terminal else 5), max(width, len(text))
             stream.write(f"\r{text:<{width}}" if is_terminal else f"{text}\n")
             stream.flush()
@@ -137,7 +163,7 @@ def run_with_log(name: str, work: Callable[["Console"], T], *, keep: bool = Fals
             with log_file.open("a", encoding="utf-8") as log:
                 traceback.print_exc(file=log)
             lines = log_file.read_text(encoding="utf-8", errors="replace").splitlines()
-            console.print("\n".join(lines[-_LOG_TAIL_LINES:]), markup=False)
+            console.print(*lines[-_LOG_TAIL_LINES:], sep="\n")
             message = str(error).partition("\n")[0]
             raise RunFailed(f"{type(error).__name__}: {message} (log: {log_file})") from error
         _dispose(log_file, console, keep)
@@ -146,7 +172,7 @@ def run_with_log(name: str, work: Callable[["Console"], T], *, keep: bool = Fals
 
 def _dispose(log_file: Path, console: "Console", keep: bool) -> None:
     if keep:
-        console.print(f"log of the engine: {log_file}", markup=False, soft_wrap=True)
+        console.print(f"log of the engine: {log_file}", soft_wrap=True)
     else:
         log_file.unlink()
 

@@ -14,7 +14,7 @@ import attrs
 
 from umbp.cli import engine
 from umbp.cli.arguments import check_output, write_json
-from umbp.cli.console import RunFailed, new_table, run_with_log, step
+from umbp.cli.console import RunFailed, folded, new_table, run_with_log, say, step
 from umbp.cli.demo_models import DemoModel
 from umbp.connector.start.config import read_options
 from umbp.errors import ConfigError
@@ -95,7 +95,7 @@ def run_demo(settings: DemoSettings) -> int:
             failure = failed_condition(runs)
             _print_runs(console, runs, options.backend)
             lines = model.answer_lines([run.request for run in runs])
-            console.print("\n".join(["", *lines]), markup=False)
+            console.print("", *lines, sep="\n")
             if json_file is not None:
                 result = {
                     "model": model.name,
@@ -116,7 +116,7 @@ def run_demo(settings: DemoSettings) -> int:
     try:
         run_with_log("demo", demonstrate, keep=settings.keep_logs)
     except RunFailed as error:
-        print(f"umbp demo: {error}", file=sys.stderr)
+        say(f"umbp demo: {error}", file=sys.stderr)
         return 1
     return 0
 
@@ -194,9 +194,9 @@ def _print_runs(console: "Console", runs: Sequence[Run], backend: str) -> None:
     table = new_table(gap=1)  # so that it fits a terminal of 80 columns
     table.add_column("run")
     for heading in ("prompt\ntokens", "GPU\ncache", "restored\nby umbp", "TTFT"):
-        table.add_column(heading, justify="right")
+        table.add_column(folded(heading), justify="right")
     for heading in ("bytes moved", "hit source", "same\nanswer"):
-        table.add_column(heading)
+        table.add_column(folded(heading))
     cold = runs[0].request
     for run in runs:
         request = run.request
@@ -207,7 +207,7 @@ def _print_runs(console: "Console", runs: Sequence[Run], backend: str) -> None:
             str(request.local_token_count),
             str(request.external_token_count),
             f"{request.first_token_s * 1000:.0f} ms",
-            "\n".join(f"{format_size(size)} {what}" for what, size in moved.items() if size)
+            folded("\n".join(f"{format_size(size)} {what}" for what, size in moved.items() if size))
             or "none",
             run.hit_source(backend),
             "-"

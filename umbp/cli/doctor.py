@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """``umbp doctor``: checks a machine and a configuration."""
 
-import json
 import os
 import shutil
 import sys
@@ -13,7 +12,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 import attrs
 import typer
 
+from umbp.cli.console import print_json, say
 from umbp.cli.numbers import prefill_speed
+from umbp.utils.text import as_text
 
 if TYPE_CHECKING:
     from umbp.doctor.finding import Finding
@@ -97,15 +98,15 @@ def doctor(
     host = Host()
     findings = examine(host, plan)
     if gpu:
-        findings += examine_gpus(host, plan, lambda text: print(text, file=sys.stderr))
+        findings += examine_gpus(host, plan, lambda text: say(text, file=sys.stderr))
     if as_json:
-        print(json.dumps(to_json(findings), indent=2))
+        print_json(to_json(findings))
     else:
         shown = [one for one in findings if show_all or one.level is not Level.SKIP]
-        print("\n".join(_lines(shown)))
+        sys.stdout.writelines(f"{line}\n" for line in _lines(shown))  # With colors.
         counts = Counter(finding.level for finding in findings)
         hidden = " (not run; --all says why)" * (shown != findings)
-        print(", ".join(f"{counts[level]} {level.value}" for level in Level) + hidden)
+        say(", ".join(f"{counts[level]} {level.value}" for level in Level) + hidden)
     return 1 if any(finding.level is Level.FAIL for finding in findings) else 0
 
 
@@ -125,12 +126,14 @@ def _lines(findings: Sequence["Finding"]) -> Iterator[str]:
     for finding in findings:
         level = finding.level.value
         head = f"{level:<4}  {finding.subject:<{width}}  "
-        text = textwrap.fill(finding.what, columns, initial_indent=head, subsequent_indent=indent)
+        text = _fill(finding.what, columns, head, indent)
         if is_terminal and "NO_COLOR" not in os.environ:
             text = typer.style(level, fg=_COLOURS.get(level)) + text.removeprefix(level)
         yield text
         if finding.advice:
-            arrow, rest = f"{indent}-> ", f"{indent}   "
-            yield textwrap.fill(
-                finding.advice, columns, initial_indent=arrow, subsequent_indent=rest
-            )
+            yield _fill(finding.advice, columns, f"{indent}-> ", f"{indent}   ")
+
+
+def _fill(text: str, columns: int, first: str, rest: str) -> str:
+    lines = textwrap.wrap(text, columns, initial_indent=first, subsequent_indent=rest)
+    return "\n".join(map(as_text, lines))

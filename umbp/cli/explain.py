@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """``umbp explain``: says why engines do not share KV, or why lookups find nothing."""
 
-import json
 import sys
 from collections import Counter
 from pathlib import Path
@@ -10,6 +9,7 @@ from typing import Annotated, Final
 import attrs
 import typer
 
+from umbp.cli.console import open_console, print_json, print_rows, say
 from umbp.cli.reports import LOOKUPS, MANIFESTS, newest, reports_in
 from umbp.errors import ConfigError
 from umbp.utils.shell import shell_word
@@ -63,7 +63,6 @@ def _files(paths: list[Path]) -> list[Path]:
 
 
 def _explain_manifests(first: Path, second: Path, *, show_all: bool, as_json: bool) -> int:
-    from umbp.cli.console import open_console, print_rows
     from umbp.explain.manifests import compare, read_manifest
 
     ours, theirs = read_manifest(first), read_manifest(second)
@@ -71,11 +70,11 @@ def _explain_manifests(first: Path, second: Path, *, show_all: bool, as_json: bo
     different = [row for row in rows if not row.is_equal]
     shown = rows if show_all else different
     if as_json:
-        print(json.dumps([attrs.asdict(row) for row in shown], indent=2))
+        print_json([attrs.asdict(row) for row in shown])
         return 1 if different else 0
     formats = next((row for row in different if row.path == "format"), None)
     if formats is not None and not show_all:
-        print(
+        say(
             f"the manifests have formats {formats.first} and {formats.second}: the engines share "
             f"no KV; {formats.advice}"
         )
@@ -89,22 +88,21 @@ def _explain_manifests(first: Path, second: Path, *, show_all: bool, as_json: bo
             for row in shown
         ]
         print_rows(open_console(sys.stdout), ("", "field", *names), cells)
-        print()
+        say()
     for row in different:
-        print(f"{row.path}: {row.what}\n  -> {row.advice}")
+        say(f"{row.path}: {row.what}", f"  -> {row.advice}")
     verdict = f"{len(different)} of {len(rows)} fields differ: the engines share no KV"
-    print(verdict if different else f"all {len(rows)} fields are equal: the engines share KV")
+    say(verdict if different else f"all {len(rows)} fields are equal: the engines share KV")
     return 1 if different else 0
 
 
 def _explain_lookups(path: Path, last: int, *, as_json: bool) -> int:
-    from umbp.cli.console import open_console, print_rows
     from umbp.explain.lookups import MEANINGS_BY_CAUSE, read_lookups
 
     rows = read_lookups(path)
     hits = sum(row.is_hit for row in rows)
     if as_json:
-        print(json.dumps([attrs.asdict(row) for row in rows[-last:]], indent=2))
+        print_json([attrs.asdict(row) for row in rows[-last:]])
         return 0 if hits else 1
     cells = [
         (
@@ -118,9 +116,9 @@ def _explain_lookups(path: Path, last: int, *, as_json: bool) -> int:
     ]
     columns = ("request", "prompt", "local", "hit to", "why not further")
     print_rows(open_console(sys.stdout), columns, cells)
-    print()
+    say()
     for cause, count in Counter(row.cause for row in rows).most_common():
         if meaning := MEANINGS_BY_CAUSE.get(cause):
-            print(f"{cause} ({count}): {meaning.what}\n  -> {meaning.advice}")
-    print(f"{hits} of the last {len(rows)} lookups found something to load")
+            say(f"{cause} ({count}): {meaning.what}", f"  -> {meaning.advice}")
+    say(f"{hits} of the last {len(rows)} lookups found something to load")
     return 0 if hits else 1

@@ -7,6 +7,7 @@ from typing import Annotated, Final
 
 import typer
 
+from umbp.cli.console import say
 from umbp.errors import ConfigError
 
 _FOLDER: Final = Path(__file__).parents[1] / "files"
@@ -24,7 +25,7 @@ def file(
     if not names:
         raise ConfigError(f"{_FOLDER} has no files; install umbp from a whole clone")
     if not name:
-        print("\n".join(names))
+        say(*names)
     elif name in names:
         sys.stdout.buffer.write((_FOLDER / name).read_bytes())
     else:

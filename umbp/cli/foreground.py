@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from umbp.cli.console import open_console, step
+from umbp.cli.console import open_console, say, step
 from umbp.errors import BackendUnavailable
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def run_in_foreground(
                 tend()
             program.require_running()
         except BackendUnavailable as error:
-            print(f"umbp serve: {' '.join(str(error).split())}", file=sys.stderr)
+            say(f"umbp serve: {' '.join(str(error).split())}", file=sys.stderr)
             return 1
         except _StopRequested:
             console.print("stopping")

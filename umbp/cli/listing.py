@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """``umbp backends`` and ``umbp options``."""
 
-import json
 import shutil
 import sys
 import textwrap
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import attrs
 import typer
 
+from umbp.cli.console import print_json, say
 from umbp.errors import ConfigError, UmbpError
 
 if TYPE_CHECKING:
@@ -67,24 +67,24 @@ def options(
         try:
             types[name] = find_backend(name).options_type
         except UmbpError as error:
-            print(f"umbp options: {' '.join(str(error).split())}", file=sys.stderr)
+            say(f"umbp options: {' '.join(str(error).split())}", file=sys.stderr)
     sections = options_by_owner(types, with_connector=word not in names)
     if word not in names:
         sections = _matching(sections, word.lower())
     if as_json:
         found = [attrs.asdict(row) | {"of": of} for of, rows in sections.items() for row in rows]
-        print(json.dumps(found, indent=2))
+        print_json(found)
         return
     columns = shutil.get_terminal_size().columns
     for owners, rows in sections.items():
-        print(f"{title(owners)}\n")
+        say(title(owners), "")
         for row in rows:
             unit = f"; in {row.unit}" if row.unit else ""
             if row.unit == SIZE:
                 unit += ', or a size such as "32GiB"'
-            print(f"  {row.name} = {row.default}  ({row.accepts}{unit})")
-            print(textwrap.indent(textwrap.fill(row.help, columns - 6), " " * 6))
-        print()
+            say(f"  {row.name} = {row.default}  ({row.accepts}{unit})")
+            say(*(" " * 6 + line for line in textwrap.wrap(row.help, columns - 6)))
+        say()
 
 
 _Sections = Mapping[tuple[str, ...], Sequence["OptionRow"]]

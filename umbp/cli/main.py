@@ -22,6 +22,7 @@ import umbp
 from umbp.cli.arguments import key_value
 from umbp.cli.chat_model import MODEL
 from umbp.cli.check import check
+from umbp.cli.console import say
 from umbp.cli.disk import disk
 from umbp.cli.doctor import doctor
 from umbp.cli.explain import explain
@@ -50,7 +51,7 @@ def _print_version(is_wanted: bool) -> None:
         from umbp.doctor.host import Host
 
         vllm = " ".join(Host().version_of(*VLLM_DISTRIBUTIONS) or ("no vLLM",))
-        print(f"umbp {umbp.__version__} (Python {platform.python_version()}, {vllm})")
+        say(f"umbp {umbp.__version__} (Python {platform.python_version()}, {vllm})")
         raise typer.Exit
 
 
@@ -189,7 +190,7 @@ def _refuse_arguments(error: Any) -> int:
 
 
 def _refuse(program: str, message: str) -> int:
-    print(f"{program}: {' '.join(message.split())}", file=sys.stderr)
+    say(f"{program}: {' '.join(message.split())}", file=sys.stderr)
     return EXIT_USAGE
 
 

@@ -4,7 +4,7 @@
 import sys
 from typing import Final
 
-from umbp.cli.console import open_console, step
+from umbp.cli.console import open_console, say, step
 from umbp.errors import BackendUnavailable
 
 _UBUNTU: Final = {(3, 10): "Ubuntu 22.04", (3, 12): "Ubuntu 24.04"}
@@ -23,25 +23,25 @@ def mori_setup() -> int:
 
     found = install.missing_libraries()
     if found is None and (reason := why_no_mori()):
-        print(reason)
+        say(reason)
         return 1
     libraries = [name for name in found or () if name not in install.HIP_LIBRARIES]
     needs_build = not install.has_rocm()
     tools = install.missing_build_packages() if needs_build else []
     if tools or libraries:
         system = _UBUNTU.get(sys.version_info[:2], "Ubuntu")
-        print(f"missing: {', '.join(tools + libraries)}")
-        print(f"on {system}: apt-get install {' '.join(tools + install.packages_of(libraries))}")
+        say(f"missing: {', '.join(tools + libraries)}")
+        say(f"on {system}: apt-get install {' '.join(tools + install.packages_of(libraries))}")
     try:
         if needs_build and not tools:
             with step(open_console(sys.stdout), "build the HIP runtime on CUDA"):
                 folder = install.build_hip_cuda()
-            print(f"it is in {folder}")
+            say(f"it is in {folder}")
         if (tools or libraries) and found is not None:
-            print("install what is missing, and run this command again")
+            say("install what is missing, and run this command again")
             return 1
-        print(f"MORI {load_mori().version} loads; `umbp doctor --gpu` tests a backend")
+        say(f"MORI {load_mori().version} loads; `umbp doctor --gpu` tests a backend")
     except BackendUnavailable as error:
-        print(" ".join(str(error).split()))
+        say(" ".join(str(error).split()))
         return 1
     return 0

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from umbp.cli.console import say
 from umbp.errors import ConfigError
 
 MANIFESTS: Final = "*.manifest.json"
@@ -32,5 +33,5 @@ def newest(files: Sequence[Path], noun: str) -> Path:
     """Returns the file that was written last, and names it if there was a choice."""
     chosen = max(files, key=lambda path: path.stat().st_mtime_ns)
     if len(files) > 1:
-        print(f"{chosen} is the newest of {len(files)} {noun}", file=sys.stderr)
+        say(f"{chosen} is the newest of {len(files)} {noun}", file=sys.stderr)
     return chosen

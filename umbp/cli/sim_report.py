@@ -20,12 +20,11 @@ def print_run(console: "Console", run: SimRun, request_id: str | None) -> None:
     console.print(
         f"seed {plan.seed}: {run.talks_over} of {plan.traffic.conversations} conversations over,"
         f" {run.rounds} steps, {run.clock.now():.2f} virtual seconds",
-        markup=False,
     )
     for index, at_s in run.ended.items():
-        console.print(f"engine {index} ended at {at_s:.2f} s: a pool stalled", markup=False)
+        console.print(f"engine {index} ended at {at_s:.2f} s: a pool stalled")
     for fault in plan.faults:
-        console.print(f"fault: {fault.text}", markup=False)
+        console.print(f"fault: {fault.text}")
     of_engines = tallies(run)
     named = [
         *((str(index), one) for index, one in enumerate(of_engines)),
@@ -37,7 +36,7 @@ def print_run(console: "Console", run: SimRun, request_id: str | None) -> None:
     print_rows(console, _TRANSFER_COLUMNS, [_transfer_row(*one) for one in named], numbers=True)
     if request_id is not None:
         console.print()
-        console.print(_title(run, request_id), markup=False)
+        console.print(_title(run, request_id))
         entries = run.journal.entries[request_id]
         print_rows(console, _LINE_COLUMNS, [_line(entry) for entry in entries])
 

@@ -16,7 +16,7 @@ from typing import Final
 from rich.progress import Progress
 
 from umbp.cli.arguments import write_json
-from umbp.cli.console import open_console, output_to_file
+from umbp.cli.console import open_console, output_to_file, say
 from umbp.cli.sim_report import print_run
 from umbp.errors import ConfigError
 from umbp.sim import quiet
@@ -39,7 +39,7 @@ def run_sim(plan: SimPlan, request: str | None, json_file: Path | None) -> int:
     if json_file is not None:
         write_json(json_file, as_json(run, request_id, failure))
     if failure is not None:
-        print(f"umbp sim: {failure}", file=sys.stderr)
+        say(f"umbp sim: {failure}", file=sys.stderr)
     return int(failure is not None)
 
 
@@ -55,7 +55,7 @@ def _finish(run: SimRun) -> str | None:
     elapsed_s = time.monotonic() - begun
     steps = sum(engine.steps for engine in run.engines)
     requests = sum(len(engine.accounts) for engine in run.engines)
-    print(
+    say(
         f"umbp sim: {elapsed_s:.1f} s on this machine, {steps / elapsed_s:.0f} engine steps/s,"
         f" {requests / elapsed_s:.0f} requests/s",
         file=sys.stderr,

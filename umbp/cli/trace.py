@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from umbp.cli.console import say
 from umbp.cli.reports import TRACES, newest, reports_in
 from umbp.errors import ConfigError
 
@@ -53,13 +54,13 @@ def trace(
     if request is not None:
         for name in _meant(played, request):
             if name != request:
-                print(f"request {name}")
-            print("\n".join(tell(played, name)))
+                say(f"request {name}")
+            say(*tell(played, name))
     differences = [one for one in played if one.difference]
     for one in differences if replay else differences[:1]:
-        print(f"line {one.number}, {one.line['event']}: {one.difference}")
+        say(f"line {one.number}, {one.line['event']}: {one.difference}")
     if request is None:
-        print(_summary(played, len(differences)))
+        say(_summary(played, len(differences)))
     return 1 if differences else 0
 
 

@@ -27,7 +27,6 @@ SUBJECTS: Final = (
     "shutdown",
     "metrics",
     "frontend",
-    "request ids",
     "MultiConnector",
     "scheduler",
     "data parallelism",

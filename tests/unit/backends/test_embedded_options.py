@@ -78,7 +78,7 @@ def test_every_option_is_in_the_table() -> None:
         ({"page_size_bytes": 0}, "page_size_bytes is 0, expected"),
         ({"page_size_bytes": 4096.5}, "page_size_bytes is 4096.5, expected int"),
         ({"put_retries": 17}, "put_retries is 17, expected"),
-        ({"log_level": "warning"}, "log_level is 'warning', expected one of"),
+        ({"log_level": "warning"}, "log_level is unusable text, expected one of"),
         ({"capacity_bytes": -1}, "capacity_bytes is -1, expected"),
         ({"capacity_bytes": 1, "total_capacity_bytes": 1}, "remove one of them"),
         ({"hugepages": True}, "did you mean use_hugepages"),

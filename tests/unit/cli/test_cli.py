@@ -77,7 +77,7 @@ def test_wrong_arguments_are_one_line(
     [
         (["--backend", "nope"], "option backend is 'nope', which is not installed"),
         (["--option", "lookup_timeut_ms=3"], "did you mean lookup_timeout_ms"),
-        (["--option", "lookup_timeout_ms=soon"], "option lookup_timeout_ms is 'soon'"),
+        (["--option", "lookup_timeout_ms=soon"], "option lookup_timeout_ms is unusable text"),
         (["--prompt-tokens", "8145"], "takes at most 8144"),
         (["--json", "/nowhere/at/all.json"], "--json /nowhere/at/all.json"),
     ],

@@ -212,10 +212,10 @@ REFUSED = [
     ({"kv_offload_backend": "disk"}, "needs disk_path"),
     ({"kv_offload_backend": "tape"}, 'write "cpu" or "disk"'),
     ({"mode": "embeded"}, r"did you mean embedded.*\(backend stands for mode\)"),
-    ({"cpu_bytes_to_use": "much"}, "option cpu_bytes_to_use is 'much', expected"),
+    ({"cpu_bytes_to_use": "much"}, "option cpu_bytes_to_use is unusable text, expected"),
     ({"cpu_bytes_to_use": float("inf")}, "option cpu_bytes_to_use is inf, expected"),
     ({"num_workers": 0}, "option num_workers is 0, expected"),
-    ({"offload_prompt_only": "maybe"}, "option offload_prompt_only is 'maybe', expected"),
+    ({"offload_prompt_only": "maybe"}, "option offload_prompt_only is unusable text, expected"),
     (SERVER | {"endpoint": "tcp://127.0.0.1:1"}, r"Unix socket \(address stands for endpoint\)"),
     (SERVER | CPU, "cpu_bytes_to_use is set, but .* this backend does not have"),
     (CPU | {"total_capacity_bytes": "2GiB"}, "cpu_bytes_to_use .* contradicts .* total_capacity"),
@@ -224,7 +224,7 @@ REFUSED = [
     ({"offload_prompt_only": True, "save_decode_cache": True}, "contradicts"),
     (SHARED | TOTAL, "total_capacity_bytes is .* write its size as option capacity_bytes"),
     (SHARED | CPU | {"capacity_bytes": "2GiB"}, "cpu_bytes_to_use .* contradicts .* capacity"),
-    (SHARED | {"cpu_bytes_to_use_per_rank": "much"}, "per_rank is 'much', expected"),
+    (SHARED | {"cpu_bytes_to_use_per_rank": "much"}, "per_rank is unusable text, expected"),
 ]
 
 

@@ -3,6 +3,7 @@
 
 import json
 import logging
+import traceback
 
 import attrs
 import pytest
@@ -12,6 +13,7 @@ from old_releases import install_backend
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.cli.main import main
 from umbp.connector import plugin
+from umbp.connector.start.config import read_options
 from umbp.connector.start.ranks import compare_ranks
 from umbp.doctor.host import Host, Probed
 from umbp.errors import ConfigError
@@ -55,6 +57,25 @@ def test_the_line_with_umbps_own_names_has_no_other_value(options, caplog, monke
         plugin._log_own_names(ns(kv_transfer_config=transfer, parallel_config=ns(world_size=1)))
     assert '"total_capacity_bytes": 1234' in caplog.text
     assert "hush" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        LOCKED | {"password": ["hush"]},
+        {"timeout_ms": "hush"},
+        {"total_capacity_bytes": {"key": "hush"}},
+        {"eviction_policy": "hush"},
+        {"cpu_bytes_to_use": "hush"},
+        {"backend": {"password": "hush"}},
+        {"backend": "redis://user:hush@host"},
+    ],
+    ids=str,
+)
+def test_an_error_names_the_option_and_not_its_value(options):
+    with pytest.raises(ConfigError, match=f"option {list(options)[-1]} is") as refused:
+        read_options(options)
+    assert "hush" not in "".join(traceback.format_exception(refused.value, limit=0))
 
 
 def test_ranks_that_differ_do_not_show_a_backends_own_options():

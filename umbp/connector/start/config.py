@@ -28,7 +28,7 @@ from umbp.connector.vllm_compat.numa_bind import binds_workers
 from umbp.errors import ConfigError
 from umbp.fsm import CoreLimits
 from umbp.keys import NAMESPACE_BYTES, KeySpace
-from umbp.options import DEFAULT_WHERE, option, parse_options
+from umbp.options import DEFAULT_WHERE, option, parse_options, show_refused
 from umbp.utils.private_files import REPORTS, check_private_directory
 
 ENGINE_DIGITS: Final = 8
@@ -204,7 +204,9 @@ def read_options(
 
 def _backend(name: object, find: Callable[[str], type[Backend]]) -> type[Backend]:
     if not isinstance(name, str):
-        raise ConfigError(f"option backend is {name!r}; give the name of a backend as a string")
+        raise ConfigError(
+            f"option backend is {show_refused(name)}; give the name of a backend as a string"
+        )
     return find(name)
 
 
