@@ -63,8 +63,9 @@ def accepts(config):
         UMBP,
         OLD_NAME | {"kv_connector_module_path": "umbp.connector"},
         several(UMBP, ours(key_namespace="second", **SMALL)),
+        several(UMBP, OTHER | {"kv_role": "kv_producer"}),
     ],
-    ids=["alone", "old name", "twice"],
+    ids=["alone", "old name", "twice", "beside a producer"],
 )
 def test_umbp_leaves_the_choice_to_the_user(configure, transfer, chosen, caplog):
     config = configure(transfer, enable_mm_embeds=chosen)
@@ -96,18 +97,20 @@ def test_the_old_name_alone_is_umbp_only_where_vllm_lacks_that_connector():
 
 @pytest.mark.parametrize(
     ("role", "arguments"),
-    [("kv_both", {}), ("kv_producer", {}), ("kv_both", {"language_model_only": True})],
+    [
+        *((role, {}) for role in ("kv_both", "kv_producer", "kv_consumer")),
+        *((role, {"language_model_only": True}) for role in ("kv_both", "kv_producer")),
+    ],
 )
-def test_kv_that_umbp_0_3_has_stored_keeps_its_settings(configure, role, arguments, monkeypatch):
-    transfer = UMBP | {"kv_role": role}
-    config = configure(transfer, **arguments)
+def test_each_role_has_the_settings_of_kv_both_in_0_3(configure, role, arguments, monkeypatch):
+    config = configure(UMBP | {"kv_role": role}, **arguments)
     before = dataclasses.replace(config.model_config.multimodal_config)
     today = settings.settings(config)
     assert config.model_config.multimodal_config == before
     name = "_resolve_mm_embedding_inputs"
     monkeypatch.setattr(VllmConfig, name, inspect.unwrap(getattr(VllmConfig, name)))
     monkeypatch.setattr(settings, "media_config_as_vllm_sets_it", lambda _: {})
-    assert settings.settings(configure(transfer, **arguments)) == today
+    assert settings.settings(configure(UMBP, **arguments)) == today
 
 
 def test_vllm_does_not_log_the_settings_that_only_a_manifest_has(configure, caplog):

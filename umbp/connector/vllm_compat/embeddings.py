@@ -18,9 +18,9 @@ from umbp.connector.vllm_compat.patching import intercept_class
 
 @functools.cache
 def keep_choice_of_embeddings(on_accept: Callable[[object], None]) -> None:
-    """Keeps vLLM from turning on ``enable_mm_embeds`` if the engine has only connectors of umbp.
+    """Keeps vLLM from turning on ``enable_mm_embeds`` if only connectors of umbp load KV.
 
-    Beside other connectors, calls ``on_accept(kv_transfer_config)`` when vLLM turns it on.
+    Beside another that does, calls ``on_accept(kv_transfer_config)`` when vLLM turns it on.
     """
     from vllm.config import VllmConfig
 
@@ -32,10 +32,10 @@ def keep_choice_of_embeddings(on_accept: Callable[[object], None]) -> None:
             return plain(config, *args, **kwargs)
 
         transfer = self.kv_transfer_config
-        ours = [one.is_ours for one in listed_connectors(transfer)]
-        if not any(ours) or (media := _media_config(self)) is None:
+        listed = listed_connectors(transfer)
+        if not any(one.is_ours for one in listed) or (media := _media_config(self)) is None:
             return resolve(self)
-        if all(ours):
+        if all(one.is_ours or one.role == "kv_producer" for one in listed):
             return resolve(_with(self, kv_transfer_config=None))
         was_enabled, result = media.enable_mm_embeds, resolve(self)
         if media.enable_mm_embeds and not was_enabled:
@@ -48,14 +48,15 @@ def keep_choice_of_embeddings(on_accept: Callable[[object], None]) -> None:
 def media_config_as_vllm_sets_it(vllm_config: Any) -> dict[int, object]:
     """Returns a copy of the ``MultiModalConfig``, if any, under the ``id`` of the original.
 
-    The copy has the flags for embeddings that vLLM would set without umbp's patch. Manifests record
-    these, so that KV from umbp 0.3 keeps its namespace.
+    The copy has the flags for embeddings that vLLM would set for ``kv_both`` without umbp's patch.
+    Manifests record these in every role, so that such KV from umbp 0.3 keeps its namespace.
     """
-    from vllm.config import VllmConfig, get_current_vllm_config_or_none
+    from vllm.config import VllmConfig
 
     if (media := _media_config(vllm_config)) is None:
         return {}
-    engine = get_current_vllm_config_or_none() or vllm_config  # Around a ``MultiConnector``.
+    transfer = vllm_config.kv_transfer_config
+    engine = _with(vllm_config, kv_transfer_config=transfer and _with(transfer, kv_role="kv_both"))
     model = _with(vllm_config.model_config, multimodal_config=copy.copy(media))
     # vLLM would log that it accepts embeddings.
     log = logging.getLogger(VllmConfig.__module__)
