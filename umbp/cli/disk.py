@@ -14,7 +14,16 @@ from umbp.errors import ConfigError
 if TYPE_CHECKING:
     from umbp.backends.cache.disk.folder import DiskFolder
 
-_COLUMNS: Final = ("folder", "model", "namespace", "format", "objects", "size", "note")
+_COLUMNS: Final = (
+    "folder",
+    "model",
+    "namespace",
+    "format",
+    "objects",
+    "size",
+    "written by",
+    "note",
+)
 _WIDTH: Final = 1000
 """A narrower table would cut off the end of a model's path, which is its name."""
 _NEWER: Final = "needs a newer umbp"
@@ -72,7 +81,7 @@ def _rows(folder: "DiskFolder") -> Iterator[tuple[str, ...]]:
         in_use = ["in use"] if is_locked(path) else []
         stored = survey_ranks(folder, [path])
         if not stored:
-            yield (path.name, "", "", "", "0", "", *in_use)
+            yield (path.name, "", "", "", "0", "", "", *in_use)
         for one in stored:
             notes = []
             if not one.namespace:
@@ -88,6 +97,7 @@ def _rows(folder: "DiskFolder") -> Iterator[tuple[str, ...]]:
                 str(one.format or ""),
                 f"{one.object_count:,}" if one.namespace else "",
                 format_size(one.size_bytes),
+                ", ".join(one.releases) if one.namespace else "",
                 ", ".join(in_use + notes),
             )
 

@@ -7,6 +7,7 @@ import shutil
 import pytest
 from old_releases import RELEASES, since
 
+from umbp.backends.cache.disk.folder import own_folder
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.backends.shared import SharedPoolBackend
 from umbp.backends.sharing.options import SharedOptions
@@ -50,7 +51,20 @@ def test_backend_shared_finds_the_same_kv(disk, report):
 def test_the_command_names_the_model_of_an_old_disk(disk, report, capsys):
     assert main(["disk", disk]) == 0
     shown = " ".join(capsys.readouterr().out.split())
-    assert f"dp0-rank0 model {report['namespace'][:12]} 2 1 64 KiB" in shown
+    assert f"dp0-rank0 model {report['namespace'][:12]} 2 1 64 KiB unknown" in shown
+
+
+def test_a_disk_keeps_each_release_that_has_written_a_namespace(disk, report, capsys):
+    options = MemoryOptions(disk_path=disk, disk_capacity_bytes=1 << 30)
+    namespace, manifest = bytes.fromhex(report["namespace"]), report["manifest"]
+    for key in (namespace, bytes(16)):
+        for release in ("1.0", "1.1", "1.0"):
+            MemoryBackend.label_kv_on_disk(options, key, manifest | {"written_by": [release]}, "m")
+    (stored,) = MemoryBackend.list_kv_on_disk(options, 0)
+    assert (stored.manifest, stored.releases) == (manifest, ("unknown", "1.0", "1.1"))
+    assert own_folder(disk).load_manifest(bytes(16))[2] == ("1.0", "1.1")
+    assert main(["disk", disk]) == 0
+    assert "unknown, 1.0, 1.1" in capsys.readouterr().out
 
 
 def test_a_disk_has_the_kv_of_each_way_to_start_an_engine(tmp_path):

@@ -5,7 +5,7 @@
         format                    the number of the newest format in here, as text
         epoch, epoch.spared       see ``umbp.backends.shared_epoch``
         epoch-E                   empty; a scheduler on another host is in epoch E; see ``epochs``
-        manifests/NAMESPACE.json  the model and the configuration that a namespace stands for
+        manifests/NAMESPACE.json  what a namespace stands for, and which releases have written it
         dpD-ofN.plan              what the N ranks of an engine write next; see ``ranks``
         dpD.line/                 which engine has the folders, and which wait; see ``claim``
         dpD-rankR/                segments of the pool that rank R uses, and a ``lock``
@@ -29,7 +29,7 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.cache.disk import segments
-from umbp.backends.cache.disk.formats import FORMAT, NewerFormat
+from umbp.backends.cache.disk.formats import FORMAT, UNKNOWN_RELEASE, WRITERS, NewerFormat
 from umbp.errors import ConfigError
 from umbp.utils.private_files import open_locked, replace_file
 from umbp.utils.shell import shell_word
@@ -91,24 +91,30 @@ class DiskFolder:
         )
 
     def save_manifest(self, namespace: bytes, manifest: Mapping[str, Any], model: str) -> None:
-        """Records what a namespace stands for. ``umbp disk`` shows ``model``."""
-        path = self._manifest_path(namespace)
+        """Records what a namespace stands for. ``umbp disk`` shows ``model``.
+
+        The releases in the field ``WRITERS`` join those that are on record, beside the manifest.
+        """
+        path, fields = self._manifest_path(namespace), dict(manifest)
+        writers = fields.pop(WRITERS, [UNKNOWN_RELEASE])
         try:
             if not self.is_newer:
                 path.parent.mkdir(0o700, exist_ok=True)
-                replace_file(
-                    path, json.dumps({"model": model, "manifest": manifest}, sort_keys=True)
-                )
+                earlier = self.load_manifest(namespace)[2] if path.exists() else ()
+                releases = [*dict.fromkeys([*earlier, *writers])]
+                saved = {"model": model, "manifest": fields, "releases": releases}
+                replace_file(path, json.dumps(saved, sort_keys=True))
         except OSError as error:
             logger.warning("%s cannot be written: %s", path, error.strerror)
 
-    def load_manifest(self, namespace: bytes) -> tuple[str, dict[str, Any] | None]:
-        """Returns (model, manifest), or ("", None) if they are unknown."""
+    def load_manifest(self, namespace: bytes) -> tuple[str, dict[str, Any] | None, tuple[str, ...]]:
+        """Returns model, manifest and releases. The first two are "" and None if unknown."""
         try:
             saved = json.loads(self._manifest_path(namespace).read_bytes())
-            return str(saved["model"]), dict(saved["manifest"])
+            model, manifest = str(saved["model"]), dict(saved["manifest"])
+            return model, manifest, tuple(map(str, saved.get("releases") or [UNKNOWN_RELEASE]))
         except (OSError, ValueError, KeyError, TypeError):
-            return "", None
+            return "", None, (UNKNOWN_RELEASE,)
 
     def claim(self, dp_index: int, rank: int, rank_count: int) -> int:
         """Locks the folder of one rank. Returns the descriptor that holds the lock.

@@ -26,6 +26,14 @@ _FORMAT_MAX: Final = 255
 UNREADABLE: Final = 0
 """Stands for the format of a file that has none of the known forms."""
 
+WRITERS: Final = "written_by"
+"""The field in which a manifest tells the disk which releases of umbp write its namespace.
+
+It travels with the manifest, because a pool's server may be of another release. No digest has it.
+"""
+UNKNOWN_RELEASE: Final = "unknown"
+"""Stands for any earlier release. Until 0.14, umbp kept no record, and erased that of others."""
+
 PAGE_BYTES: Final = 4096
 """The size of a page. Direct I/O needs addresses, offsets and lengths that are multiples of it."""
 

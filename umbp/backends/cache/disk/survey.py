@@ -29,6 +29,7 @@ class StoredKV:
         namespace: Empty for files that this release cannot read.
         is_current: False if no engine can find the objects, for example after a reset.
         model: Empty, and ``manifest`` is None, if the disk has no manifest. Format 1 had none.
+        releases: Those of umbp that have written the namespace, in their order.
     """
 
     namespace: bytes
@@ -36,6 +37,7 @@ class StoredKV:
     is_current: bool
     model: str
     manifest: dict[str, Any] | None
+    releases: tuple[str, ...]
     object_count: int
     size_bytes: int
 
