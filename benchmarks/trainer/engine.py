@@ -179,6 +179,7 @@ def _keep_weights_in_parameters() -> None:
 
     dispatch = utils.dispatch_cpu_unquantized_gemm
     utils.dispatch_cpu_unquantized_gemm = lambda layer, remove_weight: dispatch(layer, False)
+    vars(utils.dispatch_cpu_unquantized_gemm)["umbp_keeps_kv"] = True
 
 
 def _timed_reads() -> list[float]:

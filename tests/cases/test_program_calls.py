@@ -1,24 +1,23 @@
 # SPDX-License-Identifier: Apache-2.0
-"""A program's calls cost few reads and listings, and its code runs as it does without umbp."""
+"""A program's call counts as a change, and costs few reads. So may its code between steps."""
 
 import collections
 import contextlib
 import dataclasses
+import functools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from scheduler_rig import Engine
-from test_weight_changes import COVERED, TrainedRig
-from torch.overrides import TorchFunctionMode, _get_current_function_mode_stack
+from scheduler_rig import BLOCK_TOKENS, Engine
+from test_weight_changes import COVERED, PROMPT, TrainedRig, layers_in_turns, status
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
 from umbp.connector import setup
 from umbp.connector.identity import snapshots
-from umbp.connector.identity.tensor_use import TensorUse
-from umbp.connector.metadata import StepMetadata
-from umbp.connector.vllm_compat.calls import wrap_calls
+from umbp.connector.vllm_compat import calls
+from umbp.connector.worker import changes
 
 pytestmark = pytest.mark.slow
 
@@ -40,24 +39,14 @@ def rig(request, rig_folder, monkeypatch):
 @pytest.fixture
 def costs(rig, monkeypatch):
     counts = collections.Counter()
-    parameters_now, read_attributes = snapshots.parameters_now, snapshots.read_attributes
+    parameters_now = snapshots.parameters_now
 
     def read(model, **more):
         counts["reads"] += model is rig.model
         return parameters_now(model, **more)
 
-    def listing(models):
-        counts["listings"] += 1
-        return read_attributes(models)
-
     monkeypatch.setattr(snapshots, "parameters_now", read)
-    monkeypatch.setattr(snapshots, "read_attributes", listing)
     return counts
-
-
-def in_a_thread(function, *arguments):
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(function, *arguments).result()
 
 
 def add_one(worker):
@@ -69,10 +58,8 @@ WAYS = {
     "load_weights without a call": lambda rig: rig.model.load_weights(1),
     "a copy": lambda rig: rig.call(add_one),
     "apply_model": lambda rig: rig.vllm_worker.apply_model(lambda one: one.bias.data.add_(1)),
-    "equal values": lambda rig: rig.call(lambda worker: worker.get_model().bias.data.add_(0)),
-    "a buffer outside the model": lambda rig: rig.call(lambda _: torch.ones(1).clone()),
+    "no use of the model": lambda rig: rig.call(lambda _: "healthy"),
 }
-NO_CHANGES = ("equal values", "a buffer outside the model")
 
 
 def reset_and_steps(rig):
@@ -90,11 +77,8 @@ BETWEEN = {
 }
 
 
-# A reset that finds the same weights keeps the hits, at the price of a read.
-@pytest.mark.parametrize(
-    ("way", "between"),
-    [(way, one) for way in WAYS for one in BETWEEN if one != "a reset" or way not in NO_CHANGES],
-)
+@pytest.mark.parametrize("between", BETWEEN)
+@pytest.mark.parametrize("way", WAYS)
 def test_an_update_tensor_by_tensor_costs_at_most_two_reads(rig, costs, way, between):
     request = rig.add("rollout", [1, 2, 3], outputs=5 * CALLS)
     rig.step()
@@ -104,7 +88,6 @@ def test_an_update_tensor_by_tensor_costs_at_most_two_reads(rig, costs, way, bet
     reset_and_steps(rig)
     assert not request.is_finished()
     assert costs["reads"] <= 2
-    assert costs["listings"] <= 6
     rig.run()
     rig.write(2)
     rig.forget_local()
@@ -113,31 +96,73 @@ def test_an_update_tensor_by_tensor_costs_at_most_two_reads(rig, costs, way, bet
     assert rig.hits() == [COVERED]
 
 
-def test_status_calls_in_a_row_share_two_listings(rig, costs):
-    for _ in range(CALLS):
-        rig.call(lambda _: "healthy")
-    rig.hits()
-    assert (costs, rig.side.model_version) == ({"listings": 2}, 0)
+@pytest.mark.parametrize("way", ["collective_rpc", "apply_model"])
+def test_a_call_counts_although_it_changes_nothing_that_umbp_compares(rig, way):
+    call = rig.call if way == "collective_rpc" else rig.vllm_worker.apply_model
+    call(lambda _: rig.model.table.add_(1))
+    rig.forget_local()
+    assert rig.hits(2) == [0, COVERED]
+    rig.forget_local()
+    assert rig.hits() == [COVERED]
 
 
-def test_calls_that_read_tensors_between_requests_cost_no_hit(rig):
-    for _ in range(3):
-        rig.call(lambda worker: worker.get_model().weight.sum())
+def by_name(rig):
+    rig.vllm_worker.status = functools.partial(status, rig.vllm_worker)
+    rig.call("status")
+
+
+def misspelled(rig):
+    with pytest.raises(NotImplementedError):
+        rig.call("statsu")
+
+
+def of_vllm(rig):
+    executor = object.__new__(UniProcExecutor)
+    executor.driver_worker = rig.vllm_worker
+    rig.vllm_worker.execute_dummy_batch = lambda: setattr(rig.model, "calls", -1)
+    with calls.wrap_calls(executor):
+        executor.execute_dummy_batch()
+
+
+NO_CHANGES = {
+    "declared": lambda rig: rig.call(status),
+    "declared, for the model": lambda rig: rig.vllm_worker.apply_model(look),
+    "declared, by name": by_name,
+    "no such method": misspelled,
+    "of vLLM": of_vllm,
+}
+
+
+def look(model):
+    return model.weight.sum()
+
+
+look.umbp_keeps_kv = True
+
+
+@pytest.mark.parametrize("call", NO_CHANGES)
+def test_other_calls_cost_no_read_and_no_hit(rig, costs, call):
+    NO_CHANGES[call](rig)
+    assert (rig.worker.refusal, rig.hits(), costs["reads"]) == (None, [COVERED], 0)
+    rig.forget_local()
+    assert (rig.hits(), rig.side.model_version) == ([COVERED], 0)
+
+
+def test_a_call_before_the_first_request_costs_a_private_pool_no_hit(rig_folder, monkeypatch):
+    monkeypatch.setattr(setup, "calling_executor", object)
+    with contextlib.closing(TrainedRig(Engine(rig_folder))) as rig:
+        rig.call(add_a_table := lambda worker: worker.get_model().table.add_(1))
         rig.hits()
-    rig.forget_local()
-    assert (rig.hits(), rig.side.model_version) == ([COVERED], 0)
+        rig.forget_local()
+        assert rig.hits() == [COVERED]
+        rig.call(add_a_table)
+        rig.forget_local()
+        assert rig.hits() == [0]
 
 
-def test_calls_that_read_tensors_in_an_idle_engine_cost_no_hit(rig):
-    for _ in range(3):
-        rig.call(lambda worker: worker.get_model().weight.sum())
-        rig.schedule()
-        rig.execute()
-    rig.forget_local()
-    assert (rig.hits(), rig.side.model_version) == ([COVERED], 0)
-
-
-@pytest.mark.parametrize(("way", "between"), [("equal values", "a step"), ("a copy", "a reset")])
+@pytest.mark.parametrize(
+    ("way", "between"), [("no use of the model", "a step"), ("a copy", "a reset")]
+)
 def test_a_write_that_umbp_has_not_read_leaves_no_kv(rig, way, between):
     rig.add("rollout", [1, 2, 3], outputs=20)
     for _ in range(3):
@@ -153,7 +178,7 @@ def test_a_write_that_umbp_has_not_read_leaves_no_kv(rig, way, between):
 def test_resets_that_find_the_same_weights_cost_no_hit(rig):
     rig.add("rollout", [1, 2, 3], outputs=50)
     for _ in range(3):
-        WAYS["equal values"](rig)
+        rig.model.bias.data.add_(0)
         reset_and_steps(rig)
     assert (rig.hits(), rig.side.model_version) == ([COVERED], 0)
 
@@ -172,23 +197,11 @@ def test_each_reset_of_an_update_ends_the_epoch(rig):
         assert rig.side.core.epoch != epoch
 
 
-def test_a_shared_pool_promises_no_load_until_a_call_is_judged(rig):
-    rig.call(lambda worker: setattr(worker.get_model(), "calls", -1))
+def test_a_call_ends_sharing_at_once(rig):
+    rig.call(lambda _: None)
     assert bool(rig.worker.refusal) == rig.is_shared
     rig.hits()
     assert (rig.side.model_version, rig.worker.refusal) == (rig.is_shared, None)
-
-
-def test_what_vllms_next_call_writes_is_no_change(rig):
-    """An idle data-parallel rank runs passes that the connector does not hear of."""
-    executor = object.__new__(UniProcExecutor)
-    executor.driver_worker = rig.vllm_worker
-    rig.vllm_worker.execute_dummy_batch = lambda: setattr(rig.model, "calls", -1)
-    with wrap_calls(executor):
-        executor.collective_rpc(lambda _: "healthy")
-        executor.execute_dummy_batch()
-    rig.forget_local()
-    assert rig.hits() == [COVERED]
 
 
 def test_a_call_that_outlasts_the_begin_of_a_step_is_a_change(rig):
@@ -203,100 +216,12 @@ def test_a_call_that_outlasts_the_begin_of_a_step_is_a_change(rig):
     with ThreadPoolExecutor(1) as thread:
         call = thread.submit(rig.call, write_late)
         has_begun.wait(60)
-        rig.watch.begin_step(StepMetadata(rig.side.core.epoch, is_idle=True))
+        rig.forget_local()
+        rig.hits()
         has_stepped.set()
         call.result()
     rig.forget_local()
     assert rig.hits(2) == [0, COVERED]
-
-
-def test_a_write_by_another_thread_shows_at_the_reset(rig):
-    rig.call(lambda _: in_a_thread(rig.write, 2))
-    rig.forget_local()
-    assert rig.hits(2) == [0, COVERED]
-
-
-def quantize(weight):
-    return (weight / weight.abs().amax()).round_().clamp_(-1, 1)
-
-
-def branch(weight):
-    return torch.cond(weight.sum() > 0, torch.sin, torch.cos, (weight,))
-
-
-def with_a_break(weight):
-    half = weight.div(2).round_()
-    return half.new_tensor(half.tolist()).add_(1)
-
-
-@pytest.fixture
-def compiler(monkeypatch):
-    monkeypatch.delenv("TORCHDYNAMO_DISABLE", raising=False)
-    monkeypatch.setattr(TensorUse, "is_blind", False)
-    graphs = []
-
-    def backend(graph, _inputs):
-        graphs.append(graph)
-        return graph.forward
-
-    yield lambda function, **more: torch.compile(function, backend=backend, **more)
-    torch._dynamo.reset()
-    assert graphs
-
-
-@pytest.mark.parametrize("function", [quantize, branch, with_a_break])
-def test_compiled_code_has_its_own_result(rig, compiler, function):
-    compiled = compiler(function, fullgraph=function is not with_a_break)
-    for _ in range(2):
-        (result,) = rig.call(lambda _: compiled(torch.arange(4.0)))
-        assert torch.equal(result, function(torch.arange(4.0)))
-
-
-def test_each_write_of_compiled_code_is_a_change(rig, compiler):
-    compiled = compiler(lambda table: table.add_(1), fullgraph=True)
-    for _ in range(3):
-        rig.call(lambda worker: compiled(worker.get_model().table))
-        rig.forget_local()
-        assert rig.hits(2) == [0, COVERED]
-
-
-class Recorder(TorchFunctionMode):
-    def __init__(self):
-        self.names = []
-
-    def __torch_function__(self, func, types, args=(), kwargs=None):
-        self.names.append(func.__name__)
-        return func(*args, **(kwargs or {}))
-
-
-def test_a_programs_mode_outlasts_a_call_and_sees_only_its_operations(rig):
-    mode = Recorder()
-    try:
-        rig.call(lambda _: mode.__enter__())
-        assert _get_current_function_mode_stack() == [mode]
-        rig.call(lambda worker: worker.get_model().table.add_(1))
-    finally:
-        rig.call(lambda _: mode.__exit__(None, None, None))
-    assert (mode.names, _get_current_function_mode_stack()) == (["add_"], [])
-    rig.forget_local()
-    assert rig.hits() == [0]
-
-
-def test_a_call_may_set_the_default_device(rig):
-    try:
-        rig.call(lambda _: torch.set_default_device("meta"))
-        assert torch.ones(1).is_meta
-    finally:
-        rig.call(lambda _: torch.set_default_device(None))
-    assert _get_current_function_mode_stack() == []
-
-
-def test_umbp_follows_no_operation_after_a_load(rig):
-    def load(worker):
-        worker.get_model().load_weights(1)
-        return _get_current_function_mode_stack()
-
-    assert rig.call(load) == [[]]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -311,64 +236,73 @@ def test_a_call_raises_its_own_error(rig, error):
 
     with pytest.raises(type(error)) as caught:
         rig.vllm_worker.apply_model(fail)
-    assert (caught.value, _get_current_function_mode_stack()) == (error, [])
-    rig.hits()
-    assert rig.side.model_version == 0
+    assert caught.value is error
 
 
-@pytest.mark.parametrize("read", [torch.numel, lambda one: one.dtype], ids=["method", "property"])
-def test_calls_that_read_metadata_beside_a_request_cost_no_read_and_no_hit(rig, costs, read):
-    rig.add("rollout", [1, 2, 3], outputs=20)
-    for _ in range(3):
-        rig.call(lambda worker: [*map(read, worker.get_model().state_dict().values())])
-        rig.step()
-    assert (rig.hits(), rig.side.model_version, costs["reads"]) == ([COVERED], 0, 0)
+# ---------------------------------------------------------------- in the program's process
 
 
-WAYS_TO_WRITE = {
-    "data_ptr": torch.Tensor.data_ptr,
-    "data": lambda one: one.data,
-    "detach": torch.Tensor.detach,
-    "storage": torch.Tensor.untyped_storage,
-    "view": lambda one: one.view(-1),
-    "transpose": lambda one: one.T,
-    "the same type": lambda one: one.type(one.dtype),
+@pytest.fixture
+def program(rig):
+    with calls.watch_program(rig.scheduler):
+        yield rig
+
+
+DIRECT_CHANGES = {
+    "a weight": lambda model: model.bias.data.add_(1),
+    "a number": lambda model: setattr(model, "in_features", 2),
+    "a plain tensor": lambda model: setattr(model, "table", model.table.clone()),
+    "a hook": lambda model: model.register_forward_hook(lambda *_: None),
 }
 
 
-@pytest.mark.parametrize("way", WAYS_TO_WRITE)
-def test_a_call_that_gets_a_way_to_write_costs_a_read(rig, costs, way):
-    rig.call(lambda worker: WAYS_TO_WRITE[way](worker.get_model().weight))
-    rig.hits()
-    assert costs["reads"] == 1
+@pytest.mark.parametrize("change", DIRECT_CHANGES)
+def test_a_direct_change_ends_sharing_before_new_requests(program, change):
+    program.hits()
+    DIRECT_CHANGES[change](program.model)
+    program.add("new", [1, 2, 3])
+    program.schedule()
+    assert bool(program.worker.refusal) == program.is_shared
+    program.run()
+    assert program.side.model_version == program.is_shared
+    program.forget_local()
+    assert program.hits() == [0]
 
 
-def test_a_parameter_that_moves_and_keeps_its_values_costs_no_hit(rig):
-    weight = rig.model.weight
-    rig.call(lambda _: setattr(weight, "data", weight.data.clone()))
-    rig.forget_local()
-    assert (rig.hits(), rig.side.model_version) == ([COVERED], 0)
+def test_a_write_between_two_steps_gets_no_shared_name(program):
+    request = program.add("long", list(range(1, 400)))
+    while not request.num_computed_tokens:
+        program.step()
+    program.model.bias.data.add_(1)
+    before = request.num_computed_tokens + program.side.counters()["tokens_stored"]
+    program.run()
+    assert program.side.model_version == program.is_shared
+    assert (program.side.counters()["tokens_stored"] <= before) == program.is_shared
 
 
-def test_a_parameter_with_the_same_id_in_other_memory_costs_a_read(rig, costs):
-    """So it is if two calls replace it. They need no operation for that, and this call has none."""
-    bias, values = rig.model.bias, torch.ones(1)
-    rig.call(lambda _: in_a_thread(setattr, bias, "data", values))
-    rig.hits()
-    assert (costs["reads"], rig.side.model_version) == (1, rig.is_shared)
+def test_an_ordinary_program_keeps_its_hits_and_pays_one_read_for_each_batch(
+    program, costs, monkeypatch
+):
+    monkeypatch.setattr(calls, "calling_object", lambda *_: "LLM")  # It runs the steps.
+    for batch in range(3):
+        for number in range(4):
+            program.add(f"{batch} {number}", [batch, number, *PROMPT], outputs=2 * BLOCK_TOKENS)
+        program.run()
+    assert costs["reads"] == 3 * program.is_shared
+    program.forget_local()
+    assert (program.hits(), program.side.model_version) == ([COVERED], 0)
 
 
-def test_a_call_may_swap_tensors(rig):
-    """PyTorch refuses this if a tensor has a weak reference."""
-    rig.call(lambda worker: torch.utils.swap_tensors(worker.get_model().table, torch.ones(1)))
-    rig.forget_local()
-    assert rig.hits(2) == [0, COVERED]
+@pytest.mark.parametrize("is_small", [True, False], ids=["small", "large"])
+def test_reads_between_a_programs_own_steps_are_bounded(program, costs, monkeypatch, is_small):
+    if not is_small:
+        monkeypatch.setattr(changes, "_BUSY_READS_BYTES", 0)
+    program.serve("long", [1, *PROMPT], outputs=4 * BLOCK_TOKENS)
+    assert program.side.model_version == (program.is_shared and not is_small)
+    assert (costs["reads"] > 1) == (program.is_shared and is_small)
 
 
-def test_a_broadcast_into_a_plain_tensor_is_a_change(rig, monkeypatch):
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    group = torch.distributed.ProcessGroupGloo(torch.distributed.HashStore(), 0, 1)
-    table = rig.model.table
-    rig.call(lambda _: torch.distributed.broadcast(table, group=group, group_src=0))
-    rig.forget_local()
-    assert rig.hits(2) == [0, COVERED]
+def test_weights_that_umbp_cannot_compare_end_sharing_at_the_next_batch(program):
+    layers_in_turns(program)
+    program.hits()
+    assert program.side.model_version == program.is_shared

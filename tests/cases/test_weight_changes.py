@@ -10,7 +10,6 @@ from scheduler_rig import BLOCK_TOKENS, Engine, Rig
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
 from umbp.connector import setup
-from umbp.connector.identity import snapshots
 from umbp.connector.metadata import StepMetadata
 from umbp.connector.vllm_compat.calls import wrap_calls
 from umbp.connector.worker import changes
@@ -20,6 +19,8 @@ COVERED = 48
 
 
 class Model(torch.nn.Linear):
+    umbp_keeps_kv = True  # It stands for a class of vLLM.
+
     def __init__(self):
         super().__init__(1, 1, bias=False)
         self.load_weights(1)
@@ -219,13 +220,15 @@ def status(worker):
     return repr(worker.get_model()), torch.device("cpu")
 
 
+status.umbp_keeps_kv = True
+
 FIRST_ACTS = {
     "a direct write": (lambda rig: rig.write(2), True),
     "a hook": (lambda rig: rig.model.register_forward_hook(lambda *_: None), True),
     # Either may write what another rank has, or what is not in its parameter.
     "apply_model": (lambda rig: rig.vllm_worker.apply_model(lambda one: one.weight.sum()), True),
     "a function": (lambda rig: rig.call(torch.no_grad()(lambda _: torch.ones(1).sum())), True),
-    "a status": (lambda rig: rig.call(status), False),
+    "a declared status": (lambda rig: rig.call(status), False),
 }
 
 
@@ -262,27 +265,6 @@ def test_weights_that_vllm_moves_before_the_first_request_are_no_change(open_rig
     assert (rig.hits(), rig.side.model_version) == ([0], 0)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_shared", [False, True], ids=["private", "shared"])
-@pytest.mark.parametrize(
-    "write",
-    [
-        lambda table: table.data.add_(1),
-        lambda table: table[:1].__setitem__(0, 1),
-        lambda table: torch.add(table, 1, out=table),
-        torch.nn.init.ones_,
-        lambda table: setattr(table, "data", torch.ones(1)),
-    ],
-    ids=["method", "view", "out", "init", "data"],
-)
-def test_a_call_that_writes_a_plain_tensor_is_a_change(open_rig, write, is_shared):
-    rig = open_rig(is_shared=is_shared)
-    rig.hits()
-    rig.call(lambda worker: write(worker.get_model().table))
-    rig.forget_local()
-    assert rig.hits(2) == [0, COVERED]
-
-
 @pytest.mark.parametrize(
     "change",
     [lambda one: one.weight.data.add_(1), lambda one: one.register_forward_hook(lambda *_: None)],
@@ -316,26 +298,9 @@ def test_what_forward_passes_write_is_no_change(open_rig, is_shared, is_saved):
     rig.watch.end_start()
     for expected in (0, COVERED, COVERED):
         assert rig.hits() == [expected]
-        rig.call(lambda worker: worker.get_model().weight.sum())
         rig.forget_local()
     model.constant += 1
     assert rig.hits() == [0]
-
-
-def test_a_call_that_uses_no_tensor_costs_no_read(open_rig, monkeypatch):
-    rig, reads = open_rig(is_shared=True), []
-    rig.hits()
-    monkeypatch.setattr(snapshots, "parameters_now", lambda one, **_: reads.append(one) or {})
-    assert rig.call(lambda _: "healthy") == ["healthy"]
-    assert (rig.side.model_version, rig.worker.may_refuse, rig.hits(), reads) == (
-        0,
-        0,
-        [COVERED],
-        [],
-    )
-    rig.call(lambda worker: worker.get_model().weight.sum())
-    rig.hits(2)
-    assert reads == [rig.model, rig.drafter]
 
 
 def test_a_call_that_fails_has_its_own_error_and_still_counts(open_rig):
@@ -358,13 +323,3 @@ def test_the_report_of_a_change_is_repeated_after_a_lost_step(open_rig):
     (change,) = rig.watch.completed(None).changes
     rig.watch.begin_step(StepMetadata(0, number=2, lost=[lost]))
     assert rig.watch.completed(None).changes == (change,)
-
-
-def test_a_call_that_only_assigns_a_buffer_ends_sharing_without_a_reset(open_rig):
-    rig, table = open_rig(is_shared=True), torch.ones(1)
-    rig.model.register_buffer("rotary", torch.zeros(1), persistent=False)
-    rig.watch.end_start()
-    rig.hits()
-    rig.call(lambda worker: setattr(worker.get_model(), "rotary", table))
-    rig.hits()
-    assert rig.side.model_version == 1

@@ -31,6 +31,8 @@ class Extension:
     def count_objects(self):
         return engine_worker.worker_pool().stats().object_count or 0
 
+    tell_rank.umbp_keeps_kv = count_objects.umbp_keeps_kv = True
+
 
 def skip_idle_attention():
     """On some CPUs, vLLM's attention kernel dies in the dummy batch of an idle rank."""

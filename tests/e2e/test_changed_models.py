@@ -12,7 +12,13 @@ pytestmark = pytest.mark.xslow
 TOKENS, OTHER = prompt(205, seed=7100), prompt(205, seed=7101)
 COVERED = full_blocks(205)
 EXTENDED = {"worker_extension_cls": "model_changes.Extension"}
-CODE = [changes.hook, changes.global_hook, changes.forward_of_layer, changes.forward_of_class]
+CODE = [
+    changes.hook,
+    changes.global_hook,
+    changes.forward_of_layer,
+    changes.forward_of_class,
+    changes.function_of_torch,
+]
 CHANGES = [
     changes.norm_weight,
     changes.rotary_table,
@@ -72,7 +78,7 @@ def change_and_undo(engine, way, change):
     ("way", "change"),
     [
         *((way, change) for way in (no_call, function) for change in CHANGES),
-        *((way, changes.norm_width) for way in (function, extension, apply_model)),
+        *((way, changes.norm_width) for way in (no_call, function, extension, apply_model)),
         (apply_model, changes.hook),
     ],
     ids=lambda one: one.__name__,
@@ -134,7 +140,7 @@ def only_look(engine):
     return answers
 
 
-def test_calls_that_change_nothing_cost_no_hit(pair):
+def test_calls_that_declare_no_change_cost_no_hit(pair):
     assert compare(pair, only_look)[1][2:] == (COVERED,) * 3
 
 
@@ -171,13 +177,13 @@ def test_a_disk_neither_serves_a_changed_model_nor_gets_its_kv(pair, start):
         assert engine.run(ask, resets=False) == (alone.run(answers_under, change)[0], 0)
     engine = start()
     engine.workers(changes.read_all_weights)
-    engine.run(apply_model, _look, True)
     assert engine.run(ask, resets=False) == (first, COVERED)
     engine.run(function, changes.rotary_table, True)  # Nor does it for a new prompt.
     assert engine.run(ask, OTHER, resets=False)[0] != other
+    for change in (changes.norm_weight, changes.norm_width, changes.function_of_torch):
+        engine = start()
+        assert engine.run(ask, resets=False) == (first, COVERED)
+        engine.run(no_call, change, True)
+        assert engine.run(ask, OTHER, resets=False)[0] != other
     engine = start()
     assert [engine.run(ask, one) for one in (TOKENS, OTHER)] == [(first, COVERED), (other, 0)]
-
-
-def _look(model, is_on):
-    return [one.norm() for one in model.parameters()]

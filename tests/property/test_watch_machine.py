@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """A program reads and changes a small model in any order, under the real watch over its weights.
 
-* After a change that the manual says umbp sees, and a reset, no KV of another output is restored.
-  What other engines can find is never outdated, even without a reset.
-* Calls that read only metadata cost no hit.
+* After any call, or another change that the manual says umbp sees, and a reset, no KV of another
+  output is restored. What other engines can find is never outdated, even without a reset.
+* Calls that declare that they only read cost no hit.
 
 The KV of a request is the model's output. ``WatchedEngine`` plays the scheduler and the pool.
 """
@@ -73,6 +73,13 @@ class WatchedEngine:
             self.executor.collective_rpc("apply_model", args=(function,))
         else:
             function(self.model)
+
+    def read(self, function):
+        def call(worker):
+            return function(worker.get_model())
+
+        call.umbp_keeps_kv = True
+        self.executor.collective_rpc(call)
 
     def reset(self):
         self.must_check = self.was_reset = True
@@ -206,17 +213,13 @@ class WatchMachine(RuleBasedStateMachine):
     @rule(reads=st.lists(metadata_reads, min_size=1, max_size=3), is_busy=st.booleans())
     def read_metadata(self, reads, is_busy):
         for name in reads:
-            self.engine.call(METADATA[name])
+            self.engine.read(METADATA[name])
             if is_busy:
                 self.engine.compute(ends=False)
 
-    @rule(between_requests=st.booleans())
-    def read_values(self, between_requests):
-        """The manual lets these cost hits, unless a request ends between each two of them."""
-        self.engine.is_calm &= between_requests
-        self.engine.call(watched_model.read_values)
-        if between_requests:
-            self.engine.compute()
+    @rule()
+    def read_values(self):
+        self.engine.read(watched_model.read_values)
 
     # ------------------------------------------------------------ changes
 
@@ -314,7 +317,7 @@ PROGRAMS = {"only reads": ([], 4), "replaces objects": (OBJECTS, 6), "does all":
 @pytest.mark.slow
 @pytest.mark.parametrize("is_shared", [False, True], ids=["private", "shared"])
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_no_change_is_missed_and_metadata_costs_no_hit(program, is_shared):
+def test_no_change_is_missed_and_declared_reads_cost_no_hit(program, is_shared):
     places, length = PROGRAMS[program]
     run_state_machine_as_test(
         lambda: WatchMachine(places, is_shared=is_shared),

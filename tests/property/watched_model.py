@@ -51,6 +51,8 @@ def number_in(value):
 
 
 class Model(torch.nn.Module):
+    umbp_keeps_kv = True  # It stands for a class of vLLM.
+
     def __init__(self):
         super().__init__()
         self.embedding = torch.nn.Parameter(tensor(1), requires_grad=False)

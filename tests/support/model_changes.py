@@ -137,6 +137,13 @@ def forward_of_class(model, is_on):
     _replace_forward(type(model.model.layers[0].mlp.down_proj), is_on)
 
 
+def function_of_torch(_model, is_on):
+    from torch.nn import functional
+
+    plain = functional.embedding
+    functional.embedding = steered(plain) if is_on else plain.__wrapped__
+
+
 def layer_order(model, _is_on):
     first, second = model.model.layers[:2]
     first.mlp, second.mlp = second.mlp, first.mlp
@@ -156,6 +163,9 @@ def report_status(worker):
 
 def read_all_weights(worker):
     return sum(float(one.sum()) for one in worker.get_model().parameters())
+
+
+report_status.umbp_keeps_kv = read_all_weights.umbp_keeps_kv = True
 
 
 class Extension:

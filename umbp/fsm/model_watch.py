@@ -10,25 +10,22 @@ from typing import Final, Literal
 WatchState = Literal[
     "STARTED",  # No step has run.
     "KNOWN",  # The last snapshot describes the model.
-    "CALLED",  # A call may have changed the model since.
-    "JUST_READ",  # Like KNOWN, but a call or a change has cost a read, and no request has ended.
-    "CHANGED",  # The next reset ends the epoch. The worker has no snapshot, and watches no call.
+    "JUST_READ",  # Like KNOWN, but a change has cost a read, and no request has ended since.
+    "CHANGED",  # The next reset ends the epoch. The worker has no snapshot.
     "UPDATING",  # Like CHANGED, but no request has ended since the last read.
 ]
-WatchEvent = Literal["UpdateEnded", "TensorUsed", "ChangeKnown", "StepBegan", "CacheReset"]
+WatchEvent = Literal["UpdateEnded", "ChangeAssumed", "StepBegan", "ProgramRan", "CacheReset"]
 WatchEffect = Literal["compare", "assume a change", None]
 
 WATCH_TABLE: Final[list[tuple[WatchEvent, list[WatchState], WatchState, WatchEffect]]] = [
     ("UpdateEnded", ["JUST_READ"], "KNOWN", None),
     ("UpdateEnded", ["UPDATING"], "CHANGED", None),
-    ("TensorUsed", ["STARTED", "KNOWN"], "CALLED", None),
-    ("TensorUsed", ["JUST_READ"], "UPDATING", "assume a change"),
-    ("ChangeKnown", ["KNOWN", "CALLED"], "CHANGED", None),
-    ("ChangeKnown", ["JUST_READ"], "UPDATING", None),
+    ("ChangeAssumed", ["KNOWN"], "CHANGED", None),
+    ("ChangeAssumed", ["JUST_READ"], "UPDATING", None),
     ("StepBegan", ["STARTED"], "KNOWN", "compare"),
-    ("StepBegan", ["CALLED"], "JUST_READ", "compare"),
+    ("ProgramRan", ["KNOWN"], "KNOWN", "compare"),
     ("CacheReset", ["STARTED", "KNOWN", "JUST_READ"], "KNOWN", "compare"),
-    ("CacheReset", ["CALLED", "CHANGED"], "JUST_READ", "compare"),
+    ("CacheReset", ["CHANGED"], "JUST_READ", "compare"),
     ("CacheReset", ["UPDATING"], "UPDATING", "assume a change"),
 ]
 WATCH_DISPATCH: Final = {(state, row[0]): row[2:] for row in WATCH_TABLE for state in row[1]}

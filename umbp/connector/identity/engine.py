@@ -9,6 +9,7 @@ import copy
 import hashlib
 import logging
 import re
+import secrets
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
@@ -16,7 +17,8 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.connector.identity import settings
+from umbp.connector.identity import foreign, settings
+from umbp.connector.identity.attributes import parts_of
 from umbp.connector.identity.fields import differences
 from umbp.connector.identity.hiding import hidden
 from umbp.connector.identity.launchers import common
@@ -25,8 +27,8 @@ from umbp.connector.identity.stored import survey_disk
 from umbp.connector.identity.weights import Weights, read_weights
 from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.vllm_compat import nodes, running
+from umbp.connector.vllm_compat.calls import starts_in_program
 from umbp.connector.vllm_compat.release import installed_has
-from umbp.errors import ConfigError
 from umbp.keys import KeySpace
 
 logger = logging.getLogger(__name__)
@@ -96,7 +98,11 @@ def identify_worker(
         "media": settings.media(vllm_config.model_config),
         "code": settings.code(models.values()),
     }
-    ranks = [(own, common(own), _weights_by_kind(config, configured, vllm_config, weights))]
+    by_kind, unknown_weights = _weights_by_kind(configured, vllm_config, weights)
+    own |= _caveats(config, vllm_config, models, unknown_weights)
+    if _had_wrong_kv(configured, vllm_config):
+        own["fixes"] = 1
+    ranks = [(own, common(own), by_kind)]
     if worker is not None:
         across_engines = bool(shares_experts(vllm_config) and readable)
         if across_engines:
@@ -132,6 +138,48 @@ def shares_experts(vllm_config: Any) -> bool:
     return bool(is_parallel and vllm_config.model_config.is_moe)
 
 
+def _caveats(
+    config: ConnectorConfig, vllm_config: Any, models: Mapping[str, Any], unknown_weights: str
+) -> dict[str, Any]:
+    """Returns a rank's fields for what umbp cannot identify. An ordinary engine has none.
+
+    ``patches`` names foreign code. ``alone`` is random, so that no other engine finds the KV.
+    """
+    parts = parts_of(models)
+    patches = foreign.patches(parts) if models else {}
+    fields: dict[str, Any] = {"patches": settings.patches(patches)} if patches else {}
+    where = foreign.in_doubt(patches)
+    if not where and vllm_config.parallel_config.world_size == 1 and starts_in_program():
+        where = foreign.own_class(parts)  # The program can change what it obeys at any time.
+    problem = unknown_weights or (
+        where and f"umbp cannot know what foreign code computes in {where}"
+    )
+    is_unknown = problem and not config.options.key_namespace
+    if is_unknown:
+        logger.warning(
+            "%s, so this engine shares no KV, not even with its own next start; to share it, set "
+            "option key_namespace to a name for this model, and change it whenever the model does",
+            problem,
+        )
+    # vLLM lists an object of routed experts for each block of a hit, and each start has its own.
+    outputs = getattr(vllm_config, "aux_output_config", None)
+    lists_objects = getattr(outputs, "object_key_prefix", None) and getattr(outputs, "enabled", 0)
+    return fields | ({"alone": secrets.token_hex(16)} if is_unknown or lists_objects else {})
+
+
+def _had_wrong_kv(configured: dict[str, Any], vllm_config: Any) -> bool:
+    """Returns whether a client could make umbp 0.13 or earlier store wrong KV in such an engine.
+
+    Streaming input could in the first three cases, and ``mrope_position_delta`` in the last.
+    """
+    return bool(
+        not installed_has(0, 32)
+        or (not installed_has(0, 33) and vllm_config.speculative_config is not None)
+        or any("mamba_type" in spec for group in configured["groups"] for spec in group["specs"])
+        or (installed_has(0, 35) and vllm_config.model_config.uses_mrope)
+    )
+
+
 def _manifest(
     configured: dict[str, Any],
     vllm_config: Any,
@@ -157,15 +205,14 @@ def _manifest(
 
 
 def _weights_by_kind(
-    config: ConnectorConfig,
-    configured: dict[str, Any],
-    vllm_config: Any,
-    weights: Mapping[str, Weights],
-) -> dict[str, str]:
+    configured: dict[str, Any], vllm_config: Any, weights: Mapping[str, Weights]
+) -> tuple[dict[str, str], str]:
     """Returns one fingerprint for each kind of tensor, such as ``layers.*.mlp.up_proj.weight``.
 
     If some weights of a model are unreadable in memory, it adds a fingerprint of the model's files.
+    The second value says why these do not identify the weights either, or is empty.
     """
+    problem = ""
     found = _joined(
         (_NUMBER.sub("*", f"{role}.{name}").removeprefix("model."), f"{name}={fingerprint}")
         for role, of_model in weights.items()
@@ -178,8 +225,9 @@ def _weights_by_kind(
         if role not in weights and not has_own_files:
             continue  # A drafter without weights, such as n-grams, or on another pipeline stage.
         if unread := _unread(weights.get(role), model):
-            found[f"files of {role}"] = _files_digest(config, vllm_config, model, unread)
-    return found
+            found[f"files of {role}"], doubt = _files_digest(vllm_config, model, unread)
+            problem = problem or doubt
+    return found, problem
 
 
 def _unread(weights: Weights | None, model: Any) -> str:
@@ -191,30 +239,20 @@ def _unread(weights: Weights | None, model: Any) -> str:
     return weights.unread[0] if weights.unread else ""
 
 
-def _files_digest(config: ConnectorConfig, vllm_config: Any, model: Any, unread: str) -> str:
+def _files_digest(vllm_config: Any, model: Any, unread: str) -> tuple[str, str]:
     folder = running.local_folder(model.model_weights or model.model, model.revision)
     load, found = vllm_config.load_config, ""
     draft = None if model is vllm_config.model_config else vllm_config.speculative_config
     loader = (getattr(draft, "draft_load_config", None) or load).load_format
-    if not _FILE_LOADERS.fullmatch(loader) and not config.options.key_namespace:
-        problem = (
-            f"umbp cannot read {unread} of {model.model} in memory, and load_format {loader!r} may "
-            "not take them from the model's files; set option key_namespace to a name for these "
-            "weights, and change it whenever they change"
-        )
-        if installed_has(0, 36):
-            raise ConfigError(problem)
-        logger.warning("%s", problem)  # umbp 0.7 has served such engines, and they keep their KV.
     if folder is not None:
         logger.info("umbp cannot read %s in memory, and hashes the files in %s", unread, folder)
         found = weights_digest(folder)
-    if not found and not config.options.key_namespace:
-        raise ConfigError(
-            f"umbp cannot read {unread} of {model.model} in memory or in local files, and other "
-            "engines may find this engine's KV; set option key_namespace to a name for these "
-            "weights, and change it whenever they change"
-        )
-    return f"{found} {load.load_format} {load.model_loader_extra_config}"
+    problem = f"umbp cannot read {unread} of {model.model} in memory"
+    if not _FILE_LOADERS.fullmatch(loader):
+        problem += f", and load_format {loader!r} may not take them from the model's files"
+    else:
+        problem = "" if found else f"{problem} or in local files"
+    return f"{found} {load.load_format} {load.model_loader_extra_config}", problem
 
 
 def _joined(pairs: Iterable[tuple[str, str]]) -> dict[str, str]:

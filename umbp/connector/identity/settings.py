@@ -169,6 +169,19 @@ def code(models: Iterable[torch.nn.Module]) -> str:
     return files_digest(Path(file) for file in files if file and os.path.isfile(file))
 
 
+def patches(found: Mapping[str, Any]) -> str:
+    """Fingerprints foreign functions by their places and their source files."""
+    files = {file for one in found.values() for file in _source_files(one)}
+    sources = files_digest(map(Path, filter(os.path.isfile, files)))
+    return hashlib.sha256(repr((sorted(found), sources)).encode()).hexdigest()[:32]
+
+
+def _source_files(function: Any) -> list[str]:
+    inner = getattr(function, "__wrapped__", None) or getattr(function, "func", None)
+    own = [function.__code__.co_filename] if hasattr(function, "__code__") else []
+    return own + (_source_files(inner) if inner else [])
+
+
 def hardware() -> dict[str, str]:
     """Returns the device's type, architecture and FP8 format, which decide what KV's bytes mean."""
     from vllm.platforms import current_platform

@@ -3,8 +3,8 @@
 
 An engine stores only under its own namespace, the digest of its manifest. It also restores from the
 namespaces that earlier releases gave an equal engine: umbp 0.2 described the settings differently,
-and until 0.9 each launcher had its own *spelled* manifest (see ``launchers``). The option
-``disk_adopt`` adds the namespaces whose engine was probably equal, but not provably.
+until 0.9 each launcher had its own *spelled* manifest (see ``launchers``), and until 0.14 each
+role. The option ``disk_adopt`` adds the namespaces whose KV is probably right, but not provably.
 
 A *label* is the manifest that the disk keeps for a namespace. It has a *tag*, a short hash, in
 place of each value that may be a credential (see ``hiding``).
@@ -19,7 +19,9 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from umbp import __version__
 from umbp.backends.base import StoredNamespace
+from umbp.backends.cache.disk.formats import UNKNOWN_RELEASE, WRITERS
 from umbp.backends.shared_epoch import SharedEpoch
 from umbp.connector.identity.fields import differences
 from umbp.connector.identity.hiding import comparable, filled, has_tag, hidden
@@ -51,6 +53,21 @@ _DIGEST: Final = "digest"
 
 The manifest lacks this field if that digest is its namespace.
 """
+
+_DOUBTS: Final = {
+    "fixes": (
+        "could store wrong KV in such an engine until 0.13",
+        "if no client has sent streaming input or mrope_position_delta",
+    ),
+    "patches": ("did not record the hooks and patches of plugins", "if these have not changed"),
+}
+"""The fields that are new in 0.15, why KV without them is a miss, and when it is right."""
+_UNRECORDED: Final = (
+    "did not record all weights and settings that computed it",
+    "if neither has changed",
+)
+
+_OF_ROLE: Final = ("enable_mm_embeds", "allow_missing_mm_embeddings")
 
 _IN_URL: Final = re.compile(r"(?<=://)[^/]*@|\?.*=.*")
 """The parts of a model's address that hold credentials."""
@@ -104,13 +121,19 @@ def survey_disk(
     others = sorted(
         (one for one in stored if one.namespace != own), key=lambda one: -one.size_bytes
     )
-    matches = _of_this_engine(others, manifest, spelled, configured, vllm_config)
+    former, spelled = _without_doubts(manifest), _without_doubts(spelled)
+    doubts = [text for field, text in _DOUBTS.items() if field in manifest]
+    # A later release's KV without these fields is that of another engine.
+    candidates = [one for one in others if not doubts or UNKNOWN_RELEASE in _releases(one)]
+    matches = _of_this_engine(candidates, former, spelled, configured, vllm_config)
     is_adopted = config.options.disk_adopt
-    _advise([one.kv for one in matches if not one.is_proven], is_adopted=is_adopted)
+    doubted = [one for one in matches if doubts or not one.is_proven]
+    doubts += [_UNRECORDED] * any(not one.is_proven for one in matches)
+    _advise([one.kv for one in doubted], doubts, is_adopted=is_adopted)
     # The KV of this engine's own launcher comes first, so that ``_EARLIER_MAX`` drops other KV.
     served = sorted(
-        (one for one in matches if one.is_proven or is_adopted),
-        key=lambda one: (one.spelled != spelled, one.is_proven),
+        (one for one in matches if is_adopted or one not in doubted),
+        key=lambda one: (one.spelled not in (former, spelled), one.is_proven),
     )
     # A new label ties adopted KV to these weights, in case ``disk_adopt`` stays set for others.
     labels = {
@@ -118,7 +141,7 @@ def survey_disk(
         for one in served
         if one.kv.namespace != digest(one.spelled)
     }
-    earlier = _with_epochs(config, own, served)[:_EARLIER_MAX]
+    earlier = _with_epochs(config, own, digest(former), served)[:_EARLIER_MAX]
     model = vllm_config.model_config
     name = model.model_weights or model.model
     # Hide the values that earlier releases wrote, also for engines that never start again.
@@ -128,24 +151,37 @@ def survey_disk(
         if one.manifest and hidden(one.manifest) != one.manifest
     }
     written |= {namespace: (label, name) for namespace, label in (labels | {own: manifest}).items()}
+    has_lost_label = any(one.namespace == own and not one.manifest for one in stored)
+    writers = {WRITERS: [UNKNOWN_RELEASE] * has_lost_label + [__version__]}
     for namespace, (label, source) in written.items():
         config.backend.label_kv_on_disk(
             config.backend_options,
             namespace,
-            _as_written(label, namespace),
+            _as_written(label, namespace) | (writers if namespace == own else {}),
             _IN_URL.sub("", source),
         )
     namespaces = {own, *(one[:NAMESPACE_BYTES] for one in earlier)}
     return earlier, f"; {_usable(stored, namespaces, manifest)}"
 
 
+def _without_doubts(manifest: dict[str, Any]) -> dict[str, Any]:
+    return {field: one for field, one in manifest.items() if field not in _DOUBTS}
+
+
+def _releases(stored: StoredNamespace) -> Sequence[str]:
+    """Returns who has written a namespace. Other backends leave that in the manifest."""
+    releases: Sequence[str] = (stored.manifest or {}).get(WRITERS, [UNKNOWN_RELEASE])
+    return getattr(stored, "releases", releases)
+
+
 def _with_epochs(
-    config: ConnectorConfig, own: bytes, served: Sequence[_Match]
+    config: ConnectorConfig, own: bytes, former: bytes, served: Sequence[_Match]
 ) -> tuple[bytes, ...]:
     """Returns the namespaces of ``served``, each tied to its epoch by ``in_other_epoch``.
 
     Until 0.9, a reset has reached only one launcher's KV, so the epochs may differ from that of
-    ``own``, the engine's namespace. It leaves out those that a reset of ``own`` has ended.
+    ``own``, the engine's namespace. It leaves out those that a reset has ended, either of ``own``
+    or of ``former``, which was the engine's namespace until 0.14.
     """
     followed = {one.kv.namespace: digest(one.spelled) for one in served}
     if set(followed.values()) <= {own}:
@@ -154,7 +190,7 @@ def _with_epochs(
     if type(source) is not SharedEpoch:
         return tuple(followed)
     with contextlib.closing(source):
-        epochs = source.epochs_to_serve(own, followed.values())
+        epochs = source.epochs_to_serve(own, source.epochs_to_serve(former, followed.values()))
     return tuple(
         in_other_epoch(namespace, epochs[heir], epochs[own])
         for namespace, heir in followed.items()
@@ -177,7 +213,7 @@ def _as_meant(stored: StoredNamespace, *ours: dict[str, Any]) -> dict[str, Any]:
     The recorded digest must prove these values right. Otherwise, they stay hidden.
     """
     label = stored.manifest or {}
-    fields = {name: one for name, one in label.items() if name != _DIGEST}
+    fields = {name: one for name, one in label.items() if name not in (_DIGEST, WRITERS)}
     wanted = label.get(_DIGEST, stored.namespace.hex())
     guesses = (filled(fields, one) for one in ours)
     return next((one for one in guesses if digest(one).hex() == wanted), label)
@@ -199,11 +235,27 @@ def _of_this_engine(
     )
     matches = []
     for one in stored:
-        guess = as_spelled_in(one.manifest or {}, manifest, spelled)
-        tried = (_match(one, ours, settings_of_0_2, of_0_1) for ours in (spelled, guess) if ours)
+        label = one.manifest or {}
+        common_, spelled_, of_0_2 = (
+            _in_role_of(label, ours) for ours in (manifest, spelled, {"settings": settings_of_0_2})
+        )
+        guesses = spelled_, as_spelled_in(label, common_, spelled_), common_
+        tried = (_match(one, ours, of_0_2["settings"], of_0_1) for ours in guesses if ours)
         if match := next(filter(None, tried), None):
             matches.append(match)
     return matches
+
+
+def _in_role_of(label: dict[str, Any], manifest: dict[str, Any]) -> dict[str, Any]:
+    """Returns ``manifest`` with the flags of ``label`` that vLLM derives from ``kv_role``."""
+
+    def media(one: dict[str, Any]) -> Any:
+        return one.get("settings", {}).get("model_config", {}).get("multimodal_config")
+
+    if media(label) and media(manifest):
+        manifest = copy.deepcopy(manifest)
+        media(manifest).update({name: media(label).get(name) for name in _OF_ROLE})
+    return manifest
 
 
 def _match(
@@ -230,20 +282,24 @@ def _match(
     return None
 
 
-def _advise(unproven: Sequence[StoredNamespace], *, is_adopted: bool) -> None:
-    size = format_size(sum(one.size_bytes for one in unproven))
-    if unproven and is_adopted:
+def _advise(
+    doubted: Sequence[StoredNamespace], doubts: Sequence[tuple[str, str]], *, is_adopted: bool
+) -> None:
+    size = format_size(sum(one.size_bytes for one in doubted))
+    if doubted and is_adopted:
         logger.warning(
-            "option disk_adopt is true: serving %s of KV from an earlier umbp, which did not "
-            "record all weights and settings that computed it",
+            "option disk_adopt is true: serving %s of KV from an earlier umbp, which %s",
             size,
+            ", and ".join(cause for cause, _ in doubts),
         )
-    elif unproven:
+    elif doubted:
+        causes, conditions = zip(*doubts, strict=True)
         logger.warning(
-            "%s of KV on disk is from an earlier umbp, which did not record all weights and "
-            'settings that computed it; if neither has changed, set "disk_adopt": true to serve '
-            "it, too",
+            '%s of KV on disk is from an earlier umbp, which %s; %s, set "disk_adopt": true to '
+            "serve it, too",
             size,
+            ", and ".join(causes),
+            ", and ".join(conditions),
         )
     elif is_adopted:
         logger.info("option disk_adopt has no effect: no KV on disk needs it for this engine")
@@ -282,7 +338,7 @@ def _shown_differences(
 
     The values of unknown settings are hidden.
     """
-    overrides = _RENAMED | {_DIGEST: ""}
+    overrides = _RENAMED | {_DIGEST: "", WRITERS: ""}
     shown = differences(*comparable(manifest | overrides, common(label) | overrides))
     # If no guess has matched a tag, a harmless variable is all that hides the KV.
     return shown or differences(*comparable(manifest | overrides, label | overrides))

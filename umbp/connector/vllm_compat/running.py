@@ -151,14 +151,14 @@ def watch_worker(
     worker: Any,
     *,
     on_write: Callable[[], None],
-    around_access: Callable[[], contextlib.AbstractContextManager[object]],
+    around_access: Callable[[object], contextlib.AbstractContextManager[object]],
     load_adapter: Callable[..., Any],
 ) -> contextlib.ExitStack:
     """Patches a worker's ways to change its model, until the caller closes the result.
 
     Args:
         on_write: Runs before vLLM writes weights.
-        around_access: Surrounds a function of the user to which vLLM hands the model.
+        around_access: Surrounds a function of the user to which vLLM hands the model, and gets it.
         load_adapter: Runs in place of vLLM's loader of LoRA adapters, with it and the request.
     """
 
@@ -167,7 +167,7 @@ def watch_worker(
         return method(*args, **kwargs)
 
     def access(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        with around_access():
+        with around_access(next(iter([*args, *kwargs.values()]), None)):
             return method(*args, **kwargs)
 
     hooks = contextlib.ExitStack()

@@ -4,19 +4,20 @@
 After a change, it refuses all transfers until the scheduler has begun a random epoch. A shared pool
 must get no new KV under an old name. A private one keeps its KV until a reset, as vLLM alone does.
 
-News of a change comes in three ways:
+Where umbp cannot know that the model is the same, it assumes a change:
 
-* vLLM writes weights, as in ``reload_weights`` or ``update_weights``. That is a change.
-* A program's *call*, through ``collective_rpc`` or ``apply_model``, may be one. A snapshot tells.
-* A *reset*, which is ``reset_prefix_cache``, may follow a write that umbp has not seen.
+* vLLM writes weights, as in ``reload_weights``, or runs a program's *call*, through
+  ``collective_rpc`` or ``apply_model``. Each counts as a change.
+* A *reset*, which is ``reset_prefix_cache``, may follow a write that umbp has not seen. So may the
+  steps of an engine in the program's own process. A snapshot tells.
 
 vLLM's ``bind_connector_metadata`` calls ``begin_step``, which gives events to the table and makes a
 ``ModelChange``. ``build_connector_worker_meta`` takes that to ``scheduler/resets.py``, in each step
 until the scheduler's ``model_version`` shows that it has heard.
 """
 
-from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+import contextlib
+from typing import Any, Final
 
 import attrs
 
@@ -26,7 +27,10 @@ from umbp.connector.metadata import ModelChange, StepMetadata, WorkerMetadata
 from umbp.connector.vllm_compat import calls, running
 from umbp.connector.vllm_compat.first_token import repeat_first_tokens
 from umbp.connector.worker.side import WorkerSide
-from umbp.fsm.model_watch import WATCH_DISPATCH, WatchEffect, WatchEvent, WatchState
+from umbp.fsm.model_watch import WATCH_DISPATCH, WatchEvent, WatchState
+
+_BUSY_READS_BYTES: Final = 64 << 30
+"""How much a worker reads in all between a program's own steps, before it assumes a change."""
 
 
 class ModelWatch:
@@ -49,16 +53,20 @@ class ModelWatch:
         self._computed_epoch: int | None = None
         self._unheard: ModelChange | None = None  # Each step repeats it for the scheduler.
         self._snapshots = Snapshots(worker)
+        self._is_paused = True
+        self._is_doubted = False  # A program has run since the last comparison.
+        self._busy_bytes = 0
+        self._checks_adapters = False
         self._adapters = AdapterWatch(worker, side.rank, timeout_s, is_shared=is_shared)
         self._hooks = running.watch_worker(
             worker,
             on_write=lambda: self._changed("vLLM has loaded weights again", at_once=True),
-            around_access=self._around_apply_model,
+            around_access=self.around_call,
             load_adapter=self._adapters.load,
         )
         self._hooks.enter_context(repeat_first_tokens(worker.model_runner))
-        self._hooks.callback(calls.WATCHES.remove, self._around_call)
-        calls.WATCHES.append(self._around_call)
+        self._hooks.callback(calls.WATCHES.remove, self)
+        calls.WATCHES.append(self)
         side.may_refuse = True
 
     def end_start(self) -> None:
@@ -68,7 +76,32 @@ class ModelWatch:
         weights.
         """
         self._adapters.end_start()
-        self._snapshots.end_start(is_shared=self._is_shared)
+        if self._is_shared:
+            self._changed(self._snapshots.take_first())
+
+    def around_call(self, function: object) -> contextlib.ExitStack:
+        """Counts a program's call as a change, unless its ``function`` declares that it is none."""
+        reason = None if calls.keeps_kv(function) else "a program's call may have changed the model"
+        self._changed(reason)
+        after = contextlib.ExitStack()
+        after.callback(self._changed, reason)  # Ray's compiled graph runs steps beside a call.
+        return after
+
+    def pause(self) -> None:
+        """Notes that an engine in the program's process has no request left."""
+        self._is_paused = True
+        self._snapshots.pause()
+
+    def resume(self, *, has_new_requests: bool) -> None:
+        """Notes that the program has run since the last step. Call this before the next is planned.
+
+        With a shared pool, new requests then wait for a comparison, and so does the next store.
+        """
+        self._changed(self._snapshots.resume())
+        self._is_doubted = self._is_shared
+        if has_new_requests:
+            self._end_doubt()
+        self._is_paused = False
 
     def begin_step(self, metadata: StepMetadata) -> None:
         """Looks for changed weights and adapters before a step, when a check is due.
@@ -76,20 +109,18 @@ class ModelWatch:
         After a change of the weights, makes the worker refuse transfers until the scheduler has
         heard.
         """
-        self._changed(self._snapshots.end_calls())
         if metadata.follows_end:
             self._give("UpdateEnded")
-        if self._snapshots.was_used:
-            self._snapshots.was_used = False
-            self._give("TensorUsed")
-        effect = None
         if metadata.was_reset:
             self._at_step, self._at_reset = self._at_step or self._at_reset, None
-            effect = self._give("CacheReset")
+            self._give("CacheReset")
         # While the engine sleeps, its weights may not be mapped.
-        elif not self._side.is_asleep and (self._may_refuse() or not metadata.is_idle):
-            effect = self._give("StepBegan")
-        self._adapters.begin_step(metadata, checks_weights=effect == "compare")
+        elif not self._side.is_asleep:
+            self._give("StepBegan")
+        if metadata.stores:
+            self._end_doubt()
+        self._adapters.begin_step(metadata, checks_weights=self._checks_adapters)
+        self._checks_adapters = False
         self._snapshots.begin_step(computes=not metadata.is_idle)
         self._settle(metadata)
 
@@ -106,44 +137,39 @@ class ModelWatch:
         self._adapters.close()
         self._snapshots.close()
 
-    def _around_apply_model(self) -> AbstractContextManager[object]:
-        if self._is_shared or self._computed_epoch is not None:
-            self._at_reset = self._at_reset or "apply_model can change more than umbp compares"
-        return self._around_call(True)
+    def _end_doubt(self) -> None:
+        if not (self._is_doubted and self._is_shared) or self._side.is_asleep:
+            return
+        self._busy_bytes += 0 if self._is_paused else self._snapshots.read_bytes
+        if self._busy_bytes > _BUSY_READS_BYTES:
+            self._changed("a program runs between the steps, and could change the model")
+        self._give("ProgramRan")
 
-    def _around_call(self, is_foreign: bool) -> AbstractContextManager[object]:
-        if not is_foreign:
-            self._changed(self._snapshots.end_calls())
-        elif self._is_shared:  # The next step could not refuse a load that is promised now.
-            self._side.refusal = "a program's call may have changed the model"
-        return self._snapshots.around_call() if is_foreign else nullcontext()
-
-    def _may_refuse(self) -> bool:
-        return self._state == "STARTED" or (self._state == "CALLED" and self._is_shared)
-
-    def _give(self, event: WatchEvent) -> WatchEffect:
+    def _give(self, event: WatchEvent) -> None:
         is_first, was_reset = self._state == "STARTED", event == "CacheReset"
         self._state, effect = WATCH_DISPATCH.get((self._state, event), (self._state, None))
         if effect == "assume a change":
-            self._changed("a program keeps calling or changing the model", at_once=was_reset)
+            self._changed("a program keeps calling or changing the model", at_once=True)
         elif effect == "compare":
-            reason = self._snapshots.compare(trusts=is_first and not was_reset)
+            self._is_doubted, self._checks_adapters = False, True
+            # The manifest has allowed for the foreign code, but not for writes that cannot show.
+            trusts = not was_reset and (is_first or self._snapshots.sees_all_weights)
+            reason = self._snapshots.compare(trusts=trusts)
             if was_reset and not reason:
                 self._give("UpdateEnded")
-            elif was_reset or is_first or self._is_shared:  # The snapshot begins the next epoch.
+            elif was_reset or is_first:  # The snapshot begins the next epoch.
                 self._at_step = self._at_step or reason
             else:
                 self._changed(reason)
-        return effect
 
     def _changed(self, reason: str | None, *, at_once: bool = False) -> None:
         if reason is None:
             return
         self._snapshots.forget()
-        self._give("ChangeKnown")
+        self._give("ChangeAssumed")
         if at_once or self._is_shared:
             self._at_step = self._side.refusal = self._at_step or reason
-        else:
+        elif self._state != "STARTED":
             self._at_reset = self._at_reset or reason
 
     def _settle(self, metadata: StepMetadata) -> None:
@@ -156,7 +182,7 @@ class ModelWatch:
             self._unheard = ModelChange(version + 1, has_computed, self._at_step)
         elif version == metadata.model_version:
             self._unheard = None
-        self._at_step, self._side.may_refuse = None, self._may_refuse()
+        self._at_step, self._side.may_refuse = None, self._state == "STARTED"
         self._side.refusal = self._unheard.reason if self._unheard else None
         if not metadata.is_idle:
             self._computed_epoch = metadata.epoch

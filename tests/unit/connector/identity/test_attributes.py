@@ -2,19 +2,31 @@
 """umbp tells a program's own code in a model from that of vLLM and its libraries."""
 
 import functools
-import gc
+import importlib
 import weakref
-from types import MethodType, SimpleNamespace
+from types import MethodType
 
 import pytest
 import torch
+from vllm.model_executor.layers import activation
+from vllm.model_executor.model_loader import base_loader
+from vllm.model_executor.models.llama import LlamaMLP
 from vllm.model_executor.models.utils import PPMissingLayer
+from vllm.v1.worker.gpu_worker import Worker
 
-from umbp.connector.identity.attributes import read_attributes
+from umbp.connector.identity import foreign
+from umbp.connector.identity.attributes import parts_of, structure, values
 
 
 def mine(*_):
     return None
+
+
+def declared(*_):
+    return None
+
+
+declared.umbp_keeps_kv = True
 
 
 class Plugin(torch.nn.Module):
@@ -29,6 +41,14 @@ def generated(layer):
     return MethodType(scope["forward"], layer)
 
 
+def parts(model):
+    return parts_of({"model": model})
+
+
+def doubt(model):
+    return foreign.in_doubt(foreign.patches(parts(model)))
+
+
 METHODS = {
     "a function": (lambda _: mine, True),
     "a partial": (lambda _: functools.partial(mine), True),
@@ -38,69 +58,109 @@ METHODS = {
     "vLLM's with a cache": (lambda _: functools.cache(PPMissingLayer().forward), False),
     "generated": (generated, False),
     "another method of the class": (lambda one: one.forward_oot, False),
+    "declared": (lambda _: declared, False),
 }
 
 
 @pytest.mark.parametrize("name", ["forward", "_forward_method"])
 @pytest.mark.parametrize("kind", METHODS)
-def test_only_a_foreign_method_makes_a_layer_hooked(name, kind):
+def test_only_a_foreign_method_puts_a_layer_in_doubt(name, kind):
     (make, is_foreign), model = METHODS[kind], torch.nn.Sequential(layer := Plugin())
-    before = read_attributes({"model": model})
+    before = structure(parts(model))
     setattr(layer, name, make(layer))
-    now = read_attributes({"model": model})
-    assert (before.hooked, now.hooked) == (None, "model.0" if is_foreign else None)
-    assert before.code != now.code
+    assert doubt(model) == ("model.0" if is_foreign else None)
+    assert structure(parts(model)) != before
 
 
-def test_a_hook_of_a_library_is_no_change():
+@pytest.mark.parametrize("hook", [PPMissingLayer().forward, declared], ids=["vLLM's", "declared"])
+def test_such_a_hook_is_no_patch_and_no_change(hook):
     model = torch.nn.Linear(2, 2)
-    before = read_attributes({"model": model})
-    model.register_forward_pre_hook(PPMissingLayer().forward)
-    assert read_attributes({"model": model}) == before
+    before = structure(parts(model))
+    model.register_forward_pre_hook(hook)
+    assert (doubt(model), structure(parts(model))) == (None, before)
 
 
-HOLDERS = {
-    "a tensor": lambda one: one,
-    "a parameter": torch.nn.Parameter,
-    "a layer": lambda one: torch.nn.ParameterList([one]),
-    "nested containers": lambda one: {"key": [one]},
-    "a namespace": lambda one: SimpleNamespace(table=one),
-    "a closure": lambda one: lambda: one,
+def test_a_hook_of_all_layers_is_foreign():
+    with torch.nn.modules.module.register_module_forward_hook(mine):
+        assert doubt(torch.nn.Linear(2, 2)) == "each layer"
+
+
+def test_a_function_that_a_layer_holds_is_foreign_unless_a_class_has_its_source():
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2))
+    model[0].kernel = mine
+    assert doubt(model) == "model.0.kernel"
+    assert doubt(model.append(Plugin())) is None
+
+
+PLACES = [
+    (LlamaMLP, "forward"),
+    (activation, "get_act_fn"),
+    (base_loader, "initialize_model"),
+    (torch.nn.functional, "silu"),
+    (torch.nn.Module, "_call_impl"),
+]
+DISGUISES = {
+    "plain": lambda _: mine,
+    "wraps": lambda plain: functools.wraps(plain)(lambda *_: None),
+    "static": lambda _: staticmethod(mine),
+    "decorated": lambda _: torch.no_grad()(mine),
 }
 
 
+@pytest.mark.parametrize("disguise", DISGUISES)
+@pytest.mark.parametrize(("owner", "name"), PLACES)
+def test_a_patch_of_vllm_or_pytorch_is_foreign(monkeypatch, owner, name, disguise):
+    model = torch.nn.Linear(2, 2)
+    monkeypatch.setattr(owner, name, DISGUISES[disguise](getattr(owner, name)))
+    assert doubt(model).endswith(f"{owner.__name__}.{name}")
+
+
+def test_vllms_own_imports_are_no_patches():
+    for name in ("layers.mamba.mamba_mixer2", "layers.quantization.fp8", "models.qwen3_next"):
+        importlib.import_module(f"vllm.model_executor.{name}")
+    assert doubt(torch.nn.Linear(2, 2)) is None
+
+
+def test_a_patch_of_python_that_vllm_imports_is_none_of_vllm(monkeypatch):
+    for module in (functools, activation):
+        monkeypatch.setattr(module, "traced", mine, raising=False)
+    assert doubt(torch.nn.Linear(2, 2)) is None
+
+
+@pytest.mark.parametrize("is_plugin", [False, True], ids=["program", "plugin"])
+def test_a_patch_of_the_worker_is_named_and_only_a_plugins_is_in_doubt(monkeypatch, is_plugin):
+    monkeypatch.setattr(
+        foreign, "_plugins", lambda: {__name__.partition(".")[0]} if is_plugin else set()
+    )
+    monkeypatch.setattr(Worker, "load_model", mine)
+    model = torch.nn.Linear(2, 2)
+    assert foreign.patches(parts(model))["vllm.v1.worker.gpu_worker.Worker.load_model"] is mine
+    assert bool(doubt(model)) == is_plugin
+
+
+def test_the_kernels_of_a_platform_are_named_and_in_no_doubt(monkeypatch):
+    monkeypatch.setattr(foreign, "_platform", lambda: __name__.partition(".")[0])
+    monkeypatch.setattr(LlamaMLP, "forward", mine)
+    model = Plugin()
+    assert (doubt(model), foreign.own_class(parts(model))) == (None, None)
+    assert mine in foreign.patches(parts(model)).values()
+
+
+def test_only_a_programs_class_is_foreign():
+    model = torch.nn.Sequential(PPMissingLayer())
+    assert foreign.own_class(parts(model)) is None
+    assert foreign.own_class(parts(model.append(Plugin()))) == "Plugin"
+
+
 @pytest.mark.parametrize("name", ["extra", "forward"])
-@pytest.mark.parametrize("holder", ["a closure", "a layer"])
-def test_a_listing_keeps_no_code_alive(name, holder):
+def test_a_listing_keeps_no_memory_alive(name):
     model, table = torch.nn.Linear(2, 2), torch.ones(1)
-    vars(model)[name] = HOLDERS[holder](table)
-    model.register_forward_hook(HOLDERS["a closure"](table))
-    memory, before = weakref.ref(table.untyped_storage()), read_attributes({"model": model})
-    del table, vars(model)[name]
+    vars(model)[name] = lambda table=table: table
+    model.register_forward_hook(lambda table=table: table)
+    model.layer, model.table = torch.nn.ParameterList([table]), table
+    memory = weakref.ref(table.untyped_storage())
+    before = structure(parts(model)), values(parts(model))
+    del table, vars(model)[name], model.layer, model.table
     model._forward_hooks.clear()
     assert memory() is None
-    assert before.code != read_attributes({"model": model}).code
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("holder", HOLDERS)
-def test_a_listing_keeps_no_memory_alive(holder):
-    model, table = torch.nn.Linear(2, 2), torch.ones(1)
-    model.extra = HOLDERS[holder](table)
-    memory, before = weakref.ref(table.untyped_storage()), read_attributes({"model": model})
-    gc.collect()
-    assert read_attributes({"model": model}) == before
-    del table, model.extra
-    assert memory() is None
-    assert read_attributes({"model": model}) != before
-
-
-def test_a_listing_compares_tensors_of_any_kind_without_their_values():
-    model = torch.nn.LazyLinear(2)
-    model.sparse, model.meta = torch.eye(2).to_sparse(), torch.ones(2, device="meta")
-    model.deep, model.long = [[[torch.ones(2)]]], [torch.ones(2)] * 300
-    before = read_attributes({"model": model})
-    assert read_attributes({"model": model}) == before
-    model.sparse, model.deep[0][0][0], model.long[0] = model.sparse.clone(), *torch.ones(2, 2)
-    old, new = before.values["model"], read_attributes({"model": model}).values["model"]
-    assert {name for name in old if old[name] != new[name]} == {"sparse", "deep", "long"}
+    assert before[0] != structure(parts(model))

@@ -18,12 +18,11 @@ from vllm.v1.worker.worker_base import WorkerBase
 
 from umbp.connector import plugin
 from umbp.connector.identity import settings
-from umbp.connector.identity.engine import identify_worker
+from umbp.connector.identity.engine import _had_wrong_kv, identify_worker
 from umbp.connector.identity.fields import differences, leaves
 from umbp.connector.identity.namespace import manifest
 from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.vllm_compat import running
-from umbp.errors import ConfigError
 from umbp.explain.meanings import MEANINGS, meaning_of
 from umbp.sim.cache_groups import Layer, cache_config
 from umbp.sim.releases import vllm_is_before
@@ -163,12 +162,56 @@ def test_every_byte_of_the_files_counts(model):
     assert list(differences(before, manifest_of(config))) == ["weights.files of model"]
 
 
-def test_weights_that_nothing_identifies_need_a_name(model):
+def asks_for_a_name(config, caplog, words):
+    """Returns whether an engine shares with no other, says why, and shares once it has a name."""
+    is_alone = list(differences(manifest_of(config), manifest_of(config))) == ["alone"]
+    march = manifest_of(config, "march")
+    has_name = manifest_of(config, "march") == march != manifest_of(config, "april")
+    return is_alone and has_name and re.search(words, caplog.text)
+
+
+def test_weights_that_nothing_identifies_need_a_name(model, caplog):
     (model / "model.pt").unlink()
+    assert asks_for_a_name(configure(model), caplog, "or in local files.* set option key_namespace")
+
+
+@pytest.mark.skipif(vllm_is_before(0, 36), reason="this setting is new in 0.36")
+@pytest.mark.parametrize("prefix", [None, "run"])
+def test_routed_experts_in_objects_of_one_start_keep_its_kv_apart(model, prefix):
     config = configure(model)
-    with pytest.raises(ConfigError, match="set option key_namespace"):
-        manifest_of(config)
-    assert manifest_of(config, "march") != manifest_of(config, "april")
+    config.aux_output_config.enable_return_routed_experts = True
+    config.aux_output_config.object_key_prefix = prefix
+    first, second = (manifest_of(config, "a name does not help") for _ in range(2))
+    assert (first != second) == bool(prefix)
+
+
+@pytest.mark.parametrize(
+    ("release", "trait", "is_cold"),
+    [
+        ("0.31.0", None, True),
+        ("0.32.0", None, False),
+        ("0.32.0", "drafter", True),
+        ("0.33.0", "drafter", False),
+        ("0.34.0", "M-RoPE", False),
+        ("0.35.0", "M-RoPE", True),
+        ("0.36.0", "Mamba", True),
+        ("0.36.0", "window", False),
+        ("0.36.0", None, False),
+    ],
+)
+def test_only_engines_for_which_0_13_could_store_wrong_kv_get_a_new_namespace(
+    model, monkeypatch, release, trait, is_cold
+):
+    config = configure(model)
+    layers = {"Mamba": Layer(16, is_state=True), "window": Layer(16, sliding_window=32)}
+    groups = cache_config(8, [Layer(16).group("full"), layers.get(trait, Layer(16)).group("other")])
+    configured = manifest(config, groups, key_namespace="", reads_weights=False)
+    monkeypatch.setattr(vllm, "__version__", release)
+    engine = ns(
+        speculative_config=object() if trait == "drafter" else None,
+        model_config=ns(uses_mrope=trait == "M-RoPE"),
+    )
+    assert _had_wrong_kv(configured, engine) == is_cold
 
 
 def test_the_files_that_prepare_images_count(model):
@@ -186,18 +229,8 @@ def test_every_field_has_a_meaning_and_every_meaning_a_field(model):
     paths = {path for one in (private, manifest_of(config)) for path, _ in leaves(one)}
     for path in paths:
         assert meaning_of(path).what, path
-    for entry in MEANINGS:
+    for entry in MEANINGS.keys() - {"alone", "fixes", "patches"}:  # Only some engines have these.
         assert any(f"{path}.".startswith(f"{entry}.") for path in paths), entry
-
-
-def asks_for_a_name(config, caplog, words):
-    """umbp 0.7 has served such an engine on the releases before 0.36, so there it only warns."""
-    if vllm_is_before(0, 36):
-        manifest_of(config)
-        return re.search(words, caplog.text)
-    with pytest.raises(ConfigError) as refusal:
-        manifest_of(config)
-    return re.search(words, str(refusal.value))
 
 
 @pytest.mark.parametrize("loader", ["model_share", "ipc_cache", "modelexpress", "tensorizer", "my"])
@@ -205,7 +238,6 @@ def test_files_do_not_stand_for_weights_that_a_loader_takes_from_elsewhere(model
     config = configure(model)
     config.load_config.load_format = loader
     assert asks_for_a_name(config, caplog, f"load_format '{loader}' .* set option key_namespace")
-    assert manifest_of(config, "march") != manifest_of(config, "april")
 
 
 def test_the_loader_of_a_drafter_counts_for_its_weights(model, tmp_path, caplog):
@@ -223,7 +255,7 @@ def test_the_loader_of_a_drafter_counts_for_its_weights(model, tmp_path, caplog)
 
 
 @pytest.mark.skipif(vllm_is_before(0, 36), reason="these settings are new in 0.36")
-def test_a_peer_as_the_source_needs_a_name_and_its_token_may_change(model, monkeypatch):
+def test_a_peer_as_the_source_needs_a_name_and_its_token_may_change(model, monkeypatch, caplog):
     found = []
     for turn in ("old", "new"):
         for name in ("ACCOUNT_KEY", "ACCOUNT_NAME", "SAS_TOKEN", "CONNECTION_STRING"):
@@ -234,5 +266,4 @@ def test_a_peer_as_the_source_needs_a_name_and_its_token_may_change(model, monke
         config.scheduler_config.prefill_hold_ttft_weight = len(found) + 1
         found.append(manifest_of(config, "march"))
     assert differences(*found) == {}
-    with pytest.raises(ConfigError, match="load_format 'model_share'"):
-        manifest_of(config)
+    assert asks_for_a_name(config, caplog, "load_format 'model_share'")

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """What an engine says about the KV on its disk, and which KV of earlier releases it serves."""
 
+import contextlib
 import copy
 import itertools
 import random
@@ -9,11 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from umbp import __version__
+from umbp.backends.shared_epoch import SharedEpoch
 from umbp.connector import vllm_compat
 from umbp.connector.identity import stored
 from umbp.connector.identity.hiding import hidden
 from umbp.connector.identity.namespace import digest, manifest
 from umbp.connector.identity.stored import earlier_namespace, survey_disk
+from umbp.keys import NAMESPACE_BYTES
 
 from ..namespace_bench import engine_config, ns
 
@@ -77,6 +81,9 @@ class Disk:
             ns(namespace=key, manifest=one, size_bytes=1 << 20)
             for key, one in self.manifests.items()
         ]
+
+    def open_epoch(self, options):
+        return None
 
     def label_kv_on_disk(self, options, namespace, manifest, model):
         self.manifests[namespace] = manifest
@@ -187,3 +194,55 @@ def test_earlier_kv_with_hidden_values_serves_only_its_own_engine(configs, monke
         assert "hush" not in repr(disk.manifests)
         assert start(key) == (namespace,)
         assert start(twin, adopt=True) == ()
+
+
+@pytest.mark.parametrize("field", ["fixes", "patches"])
+def test_kv_that_may_be_wrong_is_served_only_with_the_option(configs, caplog, field):
+    ours = OURS | {field: 1}
+    disk = Disk({digest(OURS): OURS, digest(other := described(bits=8)): other})
+    assert disk.start(ours, configs)[0] == ()
+    assert "1 MiB of KV on disk is from an earlier umbp" in caplog.text
+    for _ in range(2):
+        assert disk.start(ours, configs, adopt=True)[0] == (digest(OURS),)
+    assert disk.start(ours, configs)[0] == ()
+    assert disk.manifests[digest(OURS)] == OURS
+
+
+def test_an_engine_with_a_plugin_adopts_no_kv_of_todays_engine_without_it(configs):
+    (disk := Disk({})).start(OURS, configs)
+    assert disk.start(OURS | {"patches": "1"}, configs, adopt=True)[0] == ()
+
+
+def test_a_reset_of_the_last_release_still_ends_the_kv_of_all_launchers(configs, tmp_path):
+    launched = OURS | {"environment": {"VLLM_MAX_STOP_STRINGS": "1"}}
+    ours = OURS | {"environment": {}}
+    disk = Disk({digest(one): one for one in (launched, ours)})
+    disk.open_epoch = lambda _: SharedEpoch(tmp_path / "epoch")
+
+    def served():
+        earlier, _ = disk.start(ours | {"fixes": 1}, configs, adopt=True)
+        return {one[:NAMESPACE_BYTES] for one in earlier}
+
+    assert served() == {digest(launched), digest(ours)}
+    for namespace, left in ((ours, {digest(ours)}), (ours | {"fixes": 1}, set())):
+        with contextlib.closing(disk.open_epoch(None)) as epoch:
+            epoch.narrow_to(digest(namespace))
+            epoch.advance()
+        assert served() == left
+
+
+def in_role(accepts):
+    media = {"enable_mm_embeds": accepts, "allow_missing_mm_embeddings": accepts}
+    return OURS | {"settings": {"model_config": {"multimodal_config": media}}}
+
+
+def test_the_kv_of_an_earlier_producer_is_served_without_an_option(configs):
+    old, other = in_role(False), in_role(False) | {"dtype": "float16"}
+    disk = Disk({digest(one): one for one in (old, other)})
+    assert disk.start(in_role(True), configs)[0] == (digest(old),)
+
+
+@pytest.mark.parametrize(("label", "writers"), [(OURS, []), (None, ["unknown"])])
+def test_a_start_tells_the_disk_its_release_and_that_of_kv_without_a_label(configs, label, writers):
+    (disk := Disk({digest(OURS): label})).start(OURS, configs)
+    assert disk.manifests == {digest(OURS): OURS | {"written_by": [*writers, __version__]}}

@@ -35,7 +35,7 @@ def test_umbp_hears_first_and_then_leaves_the_method_as_it_was(kind, name, monke
     with watch_worker(
         worker,
         on_write=lambda: heard.append("write"),
-        around_access=lambda: contextlib.nullcontext(heard.append("access")),
+        around_access=lambda _: contextlib.nullcontext(heard.append("access")),
         load_adapter=None,
     ):
         getattr(parts[kind], name)()

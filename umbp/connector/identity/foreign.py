@@ -1,0 +1,186 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Finds the code that a plugin or a program has put into a model, or into vLLM.
+
+Such *foreign* code may obey any variable, so umbp cannot know what it computes.
+"""
+
+import functools
+import importlib.metadata
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from types import FunctionType, MethodType
+from typing import Any, Final
+
+from umbp.connector.identity.attributes import Parts, hooks, with_replaced_methods
+from umbp.connector.vllm_compat.calls import keeps_kv, package_of
+
+_LIBRARIES: Final = frozenset(
+    {"vllm", "torch", "transformers", "transformers_modules", "umbp", None}
+)
+"""The packages that a manifest identifies. ``transformers_modules`` is a checkpoint's own code."""
+
+_RUNNER: Final = "vllm.v1.worker."
+_SEARCHED: Final = re.compile(
+    r"vllm\.(model_executor|models|ir|kernels|_\w+_ops|lora\.(layers|ops)|v1\.(attention|worker))"
+    r"(\..*)?(?<!\.registry)|torch(\._tensor|\.nn\.functional|\.nn\.modules\..*)?"
+)
+"""The modules that load a model, that run it, and that it computes with."""
+
+_CALLABLES: Final = frozenset(
+    {FunctionType, MethodType, functools.partial, staticmethod, classmethod, property}
+)
+
+
+def patches(parts: Parts) -> dict[str, object]:
+    """Returns the foreign hooks and functions, by where they are.
+
+    They are in a model's parts, in their classes, or in vLLM and PyTorch.
+    """
+    found = {
+        f"{path} ({at})" if at else path: one
+        for path, part, replaced in with_replaced_methods(parts)
+        for at, one in enumerate(
+            filter(
+                _is_foreign, hooks(part) + [one for one in replaced if not _is_method(one, part)]
+            )
+        )
+    }
+    # The manifest has the source of the parts' classes, and so that of the functions beside them.
+    modules = {kind.__module__ for kind in _classes(parts)}
+    held = [
+        (path, name, one)
+        for path, part in parts.items()
+        for name, one in vars(part).items()
+        if type(one) in _CALLABLES and getattr(one, "__module__", None) not in modules
+    ]
+    functions = [*held, *_functions(_classes(parts))]
+    return found | {
+        f"{owner}.{name}": one
+        for owner, name, one in functions
+        if _is_added(one) and not _is_in_python(name, one)
+    }
+
+
+def own_class(parts: Parts) -> str | None:
+    """Returns the name of a foreign class of a part, if any. A configuration computes nothing."""
+    kinds = _classes({path: part for path, part in parts.items() if not path.endswith(".config")})
+    own = (kind for kind in kinds if _is_added(kind) and package_of(kind) != _platform())
+    return min((kind.__name__ for kind in own), default=None)
+
+
+def in_doubt(found: dict[str, object]) -> str | None:
+    """Returns the first of these ``patches`` that its source does not identify, if any.
+
+    It does for the kernels of the device's platform, and for a program's patch of vLLM's runner,
+    which gives the model its input. A plugin patches the runner to reach the model.
+    """
+    packages = {at: _packages(one) - _LIBRARIES - {_platform()} for at, one in found.items()}
+    return min(
+        (at for at, of in packages.items() if (of & _plugins() if at.startswith(_RUNNER) else of)),
+        default=None,
+    )
+
+
+def _platform() -> str | None:
+    from vllm.platforms import current_platform
+
+    return package_of(type(current_platform))
+
+
+def _packages(code: Any) -> set[str | None]:
+    """Returns the packages of a callable and of what it decorates, except Python's own."""
+    own = set() if (package := package_of(code)) in sys.stdlib_module_names else {package}
+    return own if (inner := _inner(code)) is None else own | _packages(inner)
+
+
+def _inner(code: Any) -> Any:
+    if isinstance(code, property):
+        return code.fget
+    return None if isinstance(code, functools.partial) else getattr(code, "__wrapped__", None)
+
+
+def _classes(parts: Parts) -> set[type]:
+    return {base for kind in set(map(type, parts.values())) for base in kind.__mro__}
+
+
+def _functions(classes: set[type]) -> Iterator[tuple[str, str, object]]:
+    """Yields owner, name and value of the functions that are not from their owner's module.
+
+    The owners are the modules of ``_SEARCHED``, their classes, and the libraries' ``classes``.
+    """
+    classes = {kind for kind in classes if _is_library(package_of(kind), True)}
+    for module in filter(_is_searched, list(sys.modules)):
+        members = getattr(sys.modules.get(module), "__dict__", {}).copy()
+        kinds = (one for one in members.values() if issubclass(type(one), type))
+        classes.update(kind for kind in kinds if kind.__module__ == module)
+        yield from _from_elsewhere(module, module, members)
+    for kind in classes:
+        owner = f"{kind.__module__}.{kind.__qualname__}"
+        yield from _from_elsewhere(owner, kind.__module__, vars(kind).copy())
+
+
+def _from_elsewhere(
+    owner: str, module: str, members: dict[str, Any]
+) -> list[tuple[str, str, object]]:
+    scope = getattr(sys.modules.get(module), "__dict__", None)
+    return [
+        (owner, name, one)
+        for name, one in members.items()
+        if type(one) in _CALLABLES and getattr(one, "__globals__", None) is not scope
+    ]
+
+
+@functools.cache
+def _is_searched(module: str) -> bool:
+    return bool(_SEARCHED.fullmatch(module))
+
+
+def _is_in_python(name: str, function: object) -> bool:
+    """Returns whether a function replaces one of Python's, which vLLM has only imported."""
+    return any(
+        getattr(module, "__dict__", {}).get(name) is function
+        for path, module in sys.modules.copy().items()
+        if path.partition(".")[0] in sys.stdlib_module_names
+    )
+
+
+def _is_method(function: object, part: object) -> bool:
+    """Returns whether ``function`` is a bound method that the class of ``part`` has itself."""
+    own = getattr(type(part), getattr(function, "__name__", ""), None)
+    return own is not None and own is getattr(function, "__func__", None)
+
+
+def _is_added(code: Any) -> bool:
+    """Like ``_is_foreign``, for a place where vLLM also has what it imports from any library."""
+    return _is_foreign(code, trusts_installed=True)
+
+
+def _is_foreign(code: Any, *, trusts_installed: bool = False) -> bool:
+    is_known = all(_is_library(one, trusts_installed) for one in _packages(code))
+    return not (is_known or keeps_kv(code) or keeps_kv(_inner(code)))
+
+
+@functools.cache
+def _is_library(package: str | None, trusts_installed: bool) -> bool:
+    """Returns whether a package is one of those that vLLM itself may use."""
+    if package in _LIBRARIES or package in sys.stdlib_module_names:
+        return True
+    if package in _plugins() or package == "__main__":
+        return False
+    module = sys.modules.get(str(package))  # Generated code has none, as that of a named tuple.
+    if trusts_installed and (module is None or "-packages/" in repr(module)):
+        return True
+    statement = re.compile(rf"^\s*(import|from) {re.escape(str(package))}\b", re.MULTILINE)
+    modules = [one for name, one in list(sys.modules.items()) if name.startswith("vllm.")]
+    files = (Path(getattr(one, "__file__", None) or "") for one in modules)
+    sources = (one.read_text("latin-1") for one in files if one.suffix == ".py" and one.is_file())
+    return any(statement.search(one) for one in sources if str(package) in one)
+
+
+@functools.cache
+def _plugins() -> frozenset[str]:
+    groups = ("vllm.general_plugins", "vllm.platform_plugins")
+    points = (one for group in groups for one in importlib.metadata.entry_points(group=group))
+    return frozenset(one.module.partition(".")[0] for one in points) - {"vllm", "umbp"}
