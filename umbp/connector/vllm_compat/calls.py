@@ -37,7 +37,7 @@ def package_of(code: object) -> str | None:
     # ``functools.wraps`` copies ``__module__``, but not the globals.
     module = (code if isinstance(code, type) else type(code)).__module__
     scope = getattr(code, "__globals__", {"__name__": module})
-    return scope["__name__"].partition(".")[0] if "__name__" in scope else None
+    return str(scope["__name__"]).partition(".")[0] if "__name__" in scope else None
 
 
 def keeps_kv(code: object) -> bool:
