@@ -8,8 +8,8 @@
 # pod-security.kubernetes.io/enforce=privileged.
 #
 # An engine that uses this pool needs in its own pod:
-#   * "backend": "standalone", "address": "unix:///run/umbp/pool/server.grpc.sock" and
-#     "read_lease_ms": 5000 in kv_connector_extra_config
+#   * "backend": "standalone" and "address": "unix:///run/umbp/pool/server.grpc.sock"
+#     in kv_connector_extra_config
 #   * the volume below, mounted at the same path
 #   * the same user and the same HSA_ENABLE_IPC_MODE_LEGACY as below
 #   * a memory limit without the pool

@@ -7,6 +7,7 @@ import signal
 import tempfile
 import time
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, Final
 
 import attrs
@@ -14,6 +15,7 @@ import pytest
 from engine import Engine, EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess, Engines
 from hybrids import QWEN
+from waiting import until
 
 from umbp.backends.mori.server.address import ServerAddress, parse_address
 from umbp.sim.releases import vllm_is_before
@@ -143,13 +145,17 @@ def test_a_stopped_server_costs_no_answer(
             assert engine.reset_local()
             (answer,) = engine.finish(engine.submit(tokens))
             assert (answer.external_tokens, answer.tokens) == (0, cold.tokens)
+            engine.settle()  # The store that hangs gives its blocks back.
+            assert engine.unrest() == []
     finally:
         os.kill(server, signal.SIGCONT)
     for engine in pair:
-        engine.settle()
-        assert engine.unrest() == []
-        assert engine.reset_local()
-        assert engine.answer(tokens).external_tokens == full_blocks(205)
+        until(partial(restores, engine, tokens))
+
+
+def restores(engine: EngineProcess, tokens: list[int]) -> bool:
+    assert engine.reset_local()
+    return engine.answer(tokens).external_tokens == full_blocks(len(tokens))
 
 
 @pytest.mark.slow

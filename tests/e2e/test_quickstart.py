@@ -11,6 +11,7 @@ import re
 import signal
 import subprocess
 import sys
+import tempfile
 import textwrap
 from pathlib import Path
 
@@ -18,6 +19,8 @@ import pytest
 from ports import free_port
 from served import PATIENCE_S, request, stop, wait_until_ready
 from waiting import until
+
+from umbp.backends.mori.library import load_mori
 
 pytest.importorskip("vllm")
 hub = pytest.importorskip("huggingface_hub.constants")
@@ -105,11 +108,37 @@ def test_the_second_engine_restores_what_the_first_has_stored(tmp_path):
 @pytest.mark.mori
 @pytest.mark.usefixtures("needs_mori")
 def test_embedded_restores_what_the_gpu_has_lost(tmp_path, monkeypatch):
+    prove_restore(MORI, tmp_path, monkeypatch)
+
+
+@pytest.mark.mori
+@pytest.mark.usefixtures("needs_mori")
+def test_a_pool_on_nvme_restores_from_its_drive(tmp_path, monkeypatch):
+    if load_mori().version == "1.2.4":
+        pytest.skip("needs MORI 1.2.5")
+    with tempfile.TemporaryDirectory(prefix="umbp-") as folder:
+        page = MORI.partition("### A pool on NVMe")[2].replace("2TiB", "2048MiB")
+        page = page.replace("64GiB", "4MiB").replace("68719476736", "4194304")
+        page = re.sub(r"/(run|nvme)/", f"{folder}/", page)
+        script = textwrap.dedent(re.search(r"^    cat > policy.*?\n\n", page, re.M | re.S)[0])
+        script = script.replace("python", sys.executable)
+        server = subprocess.Popen(["bash", "-c", script], cwd=tmp_path)
+        try:
+            until(Path(folder, "umbp/pool.sock").exists)
+            prove_restore(page, tmp_path, monkeypatch)
+        finally:
+            server.kill()
+            server.wait()
+        files = list(Path(folder, "mori").rglob("segment*"))
+        assert {file.stat().st_mode & 0o077 for file in files} == {0}
+
+
+def prove_restore(page, tmp_path, monkeypatch):
     monkeypatch.setenv("VLLM_SERVER_DEV_MODE", "1")
     ask, port = example(r"^(    ask\(\) .*?^    }\n)", RECIPES), free_port()
-    proof = example(r"^(    \$ ask .*?\n)\n", MORI).replace("8000", str(port))
+    proof = example(r"^(    \$ ask .*?\n)\n", page).replace("8000", str(port))
     commands = "".join(re.findall(r"^    \$ (.*\n)", proof, re.M))
-    serve = example(r"^    VLLM_SERVER_DEV_MODE=1 vllm (serve .*?)\n\n", MORI)
+    serve = example(r"^    VLLM_SERVER_DEV_MODE=1 vllm (serve .*?)\n\n", page)
     server = start(serve, port, tmp_path)
     try:
         wait_until_ready(server, port)
