@@ -12,7 +12,7 @@ groups:
         expr: increase({__name__=~"(ray_)?vllm[:_]umbp_stalls_total"}[5m]) > 0
         labels: {severity: page}
         annotations:
-          summary: A copy of KV hangs and pins GPU blocks.
+          summary: A copy of KV hangs, and may pin GPU blocks.
       - alert: UmbpServerSilent
         expr: rate({__name__=~"(ray_)?vllm[:_]umbp_lookup_faults_total", fault="failed"}[5m]) > 0
         for: 10m

@@ -52,7 +52,7 @@ tests:
         alertname: UmbpTransferStalled
         exp_alerts:
           - exp_labels: {severity: page, reason: deadline}
-            exp_annotations: {summary: A copy of KV hangs and pins GPU blocks.}
+            exp_annotations: {summary: "A copy of KV hangs, and may pin GPU blocks."}
       - {eval_time: 20m, alertname: UmbpTransferStalled, exp_alerts: []}
 
   - name: the server is silent, and the metrics have the names that Ray gives them

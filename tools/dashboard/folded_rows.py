@@ -333,8 +333,8 @@ _FAULTS: Final = (
     Panel(
         "Blocks with a wrong checksum",
         "count:blocks/s",
-        "Only for the backend `distributed`. It follows a stall of the network or of a worker, "
-        "and costs only a hit.",
+        "Only for the backends `standalone` and `distributed`. It follows a stall or a faulty "
+        "drive, and costs only a hit.",
         _rate("", "checksum_failures_total"),
         width=6,
     ),

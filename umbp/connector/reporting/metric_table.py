@@ -312,8 +312,8 @@ METRICS: Final = (
     _counter(
         "checksum_failures_total",
         "checksum_failures",
-        "Objects that arrived with wrong bytes, so that their load failed. Only for backend "
-        "`distributed`.",
+        "Objects that arrived with wrong bytes, so that their load failed. Only for the backends "
+        "`standalone` and `distributed`.",
     ),
     _counter(
         "loaded_objects_total",

@@ -91,8 +91,8 @@ class ConnectorOptions:
         30_000,
         help="umbp gives up a store or a load that takes longer, and vLLM recomputes the KV. The "
         "time that it waits for slow steps does not count. A copy that has begun keeps its blocks "
-        "until it ends. If a copy inside the engine hangs, the engine stops: after ten minutes, "
-        "or after this time if you set it.",
+        "until it ends, unless it waits for MORI's server, master or nodes. If a copy inside the "
+        "engine hangs, the engine stops: after ten minutes, or after this time if you set it.",
         unit="ms",
         minimum=1,
     )
