@@ -1,7 +1,16 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The states of a pool's disk, which the backend finds and the connector reports."""
+"""What the connector knows of a pool's disk: its states, and its part in a shutdown."""
 
 import enum
+from typing import Protocol, runtime_checkable
+
+
+@runtime_checkable
+class WritesBehind(Protocol):
+    """A ``WorkerPool`` whose disk gets an object some time after its store."""
+
+    def begin_shutdown(self) -> None:
+        """Says that the engine's last stores follow, and that no request waits. Does not block."""
 
 
 class DiskState(enum.Enum):
@@ -9,6 +18,7 @@ class DiskState(enum.Enum):
 
     OK = "ok"
     SLOW = "slow"
+    BUDGET_SPENT = "budget_spent"
     OPENING = "opening"
     HELD = "held"
     FULL = "full"

@@ -71,11 +71,16 @@ class MemoryOptions(PoolOptions):
     use_hugepages: bool | None = huge_pages.huge_pages_option()
     disk_path: str = disk.path_option()
     disk_capacity_bytes: int | None = disk.capacity_option()
-    disk_write_bytes_per_s: int = disk.write_rate_option()
+    disk_write_bytes_per_s: int | None = disk.write_rate_option()
 
     def __attrs_post_init__(self) -> None:
         super().__attrs_post_init__()
         disk.require_both(self.disk_path, self.disk_capacity_bytes)
+
+    @property
+    def has_write_budget(self) -> bool:
+        """Whether a disk's writes also have a daily limit."""
+        return self.disk_write_bytes_per_s is None
 
     def registrations(self, site: HostSite) -> Registrations:
         ranks = _ranks_on_host(site)
@@ -200,11 +205,12 @@ class DiskPool(MemoryPool):
     """A ``MemoryPool`` with a disk as its lower tier."""
 
     def __init__(self, options: MemoryOptions, site: WorkerSite) -> None:
-        pool = site.pool
+        pool, rate = site.pool, options.disk_write_bytes_per_s
         self._share = DiskShare(
             folder=open_folder(options.disk_path),
             capacity_bytes=int((options.disk_capacity_bytes or 0) * pool.share),
-            write_bytes_per_s=float(options.disk_write_bytes_per_s * pool.share),
+            write_bytes_per_s=float((rate or disk.DEFAULT_WRITE_BYTES_PER_S) * pool.share),
+            has_budget=options.has_write_budget,
             dp_index=site.dp_index,
             rank=pool.ranks[0],
             rank_count=site.rank_count if site.pools else len(site.all_pools),
@@ -226,6 +232,11 @@ class DiskPool(MemoryPool):
         """Tells the disk tier which epoch the scheduler is in now. See ``FollowsEpochs``."""
         if self._tier is not None:
             self._tier.enter_epoch(start)
+
+    def begin_shutdown(self) -> None:
+        """See ``WritesBehind``."""
+        if self._tier is not None:
+            self._tier.begin_shutdown()
 
     def register(self, memory: KVMemory) -> None:
         disk.require_room(self._share.capacity_bytes, [one.object_bytes for one in memory.layouts])

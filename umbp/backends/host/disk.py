@@ -34,8 +34,10 @@ def capacity_option(users: str = "ranks") -> Any:
 def write_rate_option(users: str = "ranks") -> Any:
     """Declares the option ``disk_write_bytes_per_s``."""
     return option(
-        DEFAULT_WRITE_BYTES_PER_S,
-        help=f"umbp writes at most this much to disk per second, summed over all {users}.",
+        None,
+        help=f"umbp writes at most this much to disk per second, summed over all {users}. Setting "
+        "it lifts the write budget. Default: 1 GiB, and a budget of three times the volume's size "
+        "a day.",
         unit="bytes",
         minimum=1,
     )

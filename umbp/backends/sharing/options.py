@@ -48,7 +48,7 @@ class SharedOptions:
     )
     disk_path: str = disk.path_option()
     disk_capacity_bytes: int | None = disk.capacity_option("engines and ranks")
-    disk_write_bytes_per_s: int = disk.write_rate_option("engines and ranks")
+    disk_write_bytes_per_s: int | None = disk.write_rate_option("engines and ranks")
     transfer_threads: int = transfer_threads_option()
     queue_limit: int = queue_limit_option()
 
@@ -69,6 +69,11 @@ class SharedOptions:
     def starts_server(self) -> bool:
         """Whether the engine starts a server if none runs."""
         return self.capacity_bytes is not None or not self.address
+
+    @property
+    def has_write_budget(self) -> bool:
+        """Whether the disk of a server with these options also has a daily limit on writes."""
+        return self.disk_write_bytes_per_s is None
 
     @property
     def size_setting(self) -> str:
@@ -97,7 +102,8 @@ class SharedOptions:
             use_hugepages=self.use_hugepages,
             disk_path=self._absolute_disk_path,
             disk_capacity_bytes=self.disk_capacity_bytes,
-            disk_write_bytes_per_s=self.disk_write_bytes_per_s,
+            disk_write_bytes_per_s=self.disk_write_bytes_per_s or disk.DEFAULT_WRITE_BYTES_PER_S,
+            has_write_budget=self.has_write_budget,
         )
 
     def server_settings(self) -> PoolSettings | None:

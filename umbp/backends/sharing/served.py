@@ -98,6 +98,7 @@ class ServedPlan(msgspec.Struct, frozen=True, kw_only=True):
             folder=DiskFolder(Path(self.folder)),
             capacity_bytes=int((self.settings.disk_capacity_bytes or 0) * share),
             write_bytes_per_s=float(self.settings.disk_write_bytes_per_s * share),
+            has_budget=self.settings.has_write_budget,
             rank=self.rank,
             rank_count=self.layout.rank_count,
             pools=self.layout.pools,

@@ -12,7 +12,7 @@ import msgspec
 
 from umbp.backends.cache.disk import segments
 from umbp.backends.cache.disk.folder import DiskFolder, open_folder, own_folder
-from umbp.backends.cache.disk.volume import check_volume, room_bytes
+from umbp.backends.cache.disk.volume import check_volume
 from umbp.backends.host import disk, huge_pages, limits
 from umbp.backends.host.amd_driver import Registrations, amd_driver
 from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
@@ -39,6 +39,7 @@ class PoolSettings:
     Attributes:
         use_hugepages: None: if enough are free.
         disk_path: Absolute, or empty.
+        has_write_budget: Whether the disk's writes also have a daily limit.
         disk_inode: Tells the server's disk from another one that an engine has at the same path.
         history_bytes: The size of the server's ``History``. 0: it has none.
     """
@@ -47,6 +48,7 @@ class PoolSettings:
     disk_path: str = ""
     disk_capacity_bytes: int | None = None
     disk_write_bytes_per_s: int = disk.DEFAULT_WRITE_BYTES_PER_S
+    has_write_budget: bool = True
     disk_inode: int = attrs.field(default=0, eq=False)
     history_bytes: int = attrs.field(default=0, eq=False)
     use_hugepages: bool | None = attrs.field(default=False, eq=lambda wish: wish is not False)
@@ -141,13 +143,7 @@ class PoolSettings:
     def _check_disk(self, memory: limits.MemoryLimits | None, may_run: bool) -> list[str]:
         if not self.disk_path:
             return []
-        directory, flaws = check_volume(self.disk_path)
-        warnings, wanted = list(flaws), self.disk_capacity_bytes or 0
-        if (room := room_bytes(self.disk_path, directory)) is not None and room < wanted:
-            warnings.append(
-                f"the disk's objects take up to {format_size(wanted)}, but its volume has room for "
-                f"{format_size(room)}; lower disk_capacity_bytes, or umbp fills the volume"
-            )
+        warnings = list(check_volume(self.disk_path).flaws)
         growth = growth_bytes(self.disk_path, self.disk_capacity_bytes or 0)
         taken = 0 if may_run or self.gets_huge_pages() else self.capacity_bytes
         if danger := danger_of_disk(taken, growth, memory):

@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -13,7 +14,8 @@ from shared_rig import clean, end, epoch_of, has_ended, stopped
 from waiting import PATIENCE_S, until
 
 from umbp.backends.base import HostSite
-from umbp.backends.cache.disk.folder import own_folder
+from umbp.backends.cache.disk import budget
+from umbp.backends.cache.disk.folder import open_folder, own_folder
 from umbp.backends.shared import SharedPoolBackend
 from umbp.backends.shared_epoch import EpochStart, SharedEpoch
 from umbp.backends.sharing import server_disk
@@ -246,9 +248,19 @@ def test_engines_get_the_log_of_a_pools_process(host, caplog):
     until(lambda: "the pool's server: the disk is off" in caplog.text)
 
 
-def test_a_disk_that_is_larger_than_its_volume_gets_a_warning(host, capfd):
-    host.serve(**host.disk((1 << 60) // BLOCK))
-    assert "but its volume has room for" in capfd.readouterr().err
-    assert not PoolSettings(capacity_bytes=1 << 20, **host.disk()).check_host()
+def test_a_disk_may_be_larger_than_its_volume_but_needs_its_path(host):
+    assert not PoolSettings(capacity_bytes=1 << 20, **host.disk((1 << 60) // BLOCK)).check_host()
     with pytest.raises(ConfigError, match="does not exist"):
         PoolSettings(capacity_bytes=1 << 20, disk_path="/no/kv").check_host()
+
+
+@pytest.mark.parametrize("rate", [None, "1GiB"])
+def test_a_server_keeps_to_the_write_budget_unless_it_has_a_rate(host, rate):
+    folder = open_folder(host.disk()["disk_path"])
+    earlier = budget.Budget(folder, SimpleNamespace(written_bytes=0), is_on=True)
+    assert earlier.allows(budget.daily_bytes(folder.path), is_closing=True)
+    host.serve(**host.disk(), **({"disk_write_bytes_per_s": rate} if rate else {}))
+    rank = host.rank(host.options(None))
+    rank.store(prompt(1))
+    until(lambda: rank.count("bytes_written_to_disk" if rate else "disk_is_budget_spent"))
+    assert bool(rank.count("bytes_written_to_disk")) == bool(rate)

@@ -8,7 +8,8 @@ on it. ``survey`` says what is there, ``leftovers`` what other users have left, 
 whether the volume is missing.
 
 The writer has helpers: ``backlog`` and ``ranks`` (what to write next), ``checker`` (damage),
-``retries`` (other errors), ``space`` (a full volume), ``epochs`` (resets), ``catalog`` (what
-lookups may find), ``claim`` (other engines), and ``probe`` (an idle disk). ``health`` sums them up.
+``retries`` (other errors), ``space`` (the volume's free space), ``budget`` (the drive's wear),
+``epochs`` (resets), ``catalog`` (what lookups may find), ``claim`` (other engines), and ``probe``
+(an idle disk). ``health`` sums them up.
 ``depth`` gives a pool of several engines more calls at once, and ``writes`` runs their writes.
 """

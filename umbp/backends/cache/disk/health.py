@@ -102,8 +102,10 @@ class Health:
     def _state_of_open_disk(self) -> DiskState:
         if self._writer.checker.is_failing:
             return DiskState.FAILING
-        if self._writer.space.is_cut:
+        if self._writer.space.is_full:
             return DiskState.FULL
+        if self._writer.budget.is_spent:
+            return DiskState.BUDGET_SPENT
         return DiskState.SLOW if time.monotonic() < self._skipped_s + _SLOW_S else DiskState.OK
 
     def _watch(self) -> None:

@@ -39,6 +39,7 @@ class DiskShare:
     """One pool's part of a disk.
 
     Attributes:
+        has_budget: Whether the folder's daily budget limits writes; see ``budget``.
         pools: All pools of the engine. Empty: each rank has one, and the ranks scale their
             capacities and rates by the sizes of their objects.
         shards: See ``WorkerSite``.
@@ -48,6 +49,7 @@ class DiskShare:
     folder: DiskFolder
     capacity_bytes: int
     write_bytes_per_s: float = math.inf
+    has_budget: bool = False
     dp_index: int = 0
     rank: int = 0
     rank_count: int = 1
@@ -59,6 +61,12 @@ class DiskShare:
     def ranks(self) -> tuple[int, ...]:
         """The ranks of this pool. It uses the folders of them all."""
         return next((one.ranks for one in self.pools if self.rank in one.ranks), (self.rank,))
+
+    @property
+    def fraction(self) -> float:
+        """This pool's part of the engine's disk, before ``Ranks.scale``."""
+        own = (one.share for one in self.pools if self.rank in one.ranks)
+        return float(next(own, 1 / self.rank_count))
 
     @property
     def first_ranks(self) -> Sequence[int]:

@@ -90,6 +90,7 @@ class SegmentStore:
         capacity_bytes: Limit for all files together. A change takes effect at the next write.
         gone: The keys of objects that were evicted or lost.
         evicted_count, damaged_count: How many gave way to a write, and how many were damaged.
+        written_bytes: The size of all slots that were written, also to move an object.
         unread: The sizes of the segments that ``open`` could not read. They stay as they are.
         is_volume_full: Whether to evict an object that must move if the volume refuses its copy.
     """
@@ -102,7 +103,7 @@ class SegmentStore:
         other_folders: Sequence[Path] = (),
     ) -> None:
         self.capacity_bytes = capacity_bytes
-        self.used_bytes = 0
+        self.used_bytes = self.written_bytes = 0
         self.index = DiskIndex()
         self.gone: deque[bytes] = deque(maxlen=EVICTIONS_KEPT_MAX)
         self.evicted_count = self.damaged_count = 0
@@ -195,6 +196,13 @@ class SegmentStore:
                     self._drop(segment)
             self._make_room(Shape.of(0), 0)
 
+    def shrink(self) -> None:
+        """Evicts the least recently used objects, until the files fit the capacity."""
+        if not self.unread:
+            count_before = self.index.object_count
+            self._make_room(Shape.of(0), 0)
+            self.evicted_count += count_before - self.index.object_count
+
     def write(  # noqa: PLR0913 - the fields of their records
         self,
         keys: Sequence[bytes],
@@ -270,6 +278,7 @@ class SegmentStore:
             segment.reserved.difference_update(slots)
         try:
             for segment, slots, part in reservation.parts[: reservation.filled_count]:
+                self.written_bytes += len(slots) * segment.shape.disk_bytes
                 segment.record(slots.start, records[part])
                 self.index.add(segment, list(slots))
                 left.popleft()
@@ -483,6 +492,7 @@ class SegmentStore:
             try:
                 self._read_entries([entry], pages)
                 segment.fill(self._io, slot, pages)
+                self.written_bytes += segment.shape.disk_bytes
                 segment.record(slot, segment.records[[last]])
                 self.index.move((segment, last), (segment, slot))
             except (Damaged, OSError) as error:

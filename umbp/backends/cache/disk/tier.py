@@ -50,6 +50,10 @@ disk."""
 _LOOK_S: Final = 0.1
 """How often a waiting load checks whether the disk is late."""
 
+_SHUTDOWN_S: Final = 2.5
+"""How long an engine's last stores wait for the disk. The newest come last, and need the other half
+of their time to reach host memory."""
+
 _START_S: Final = 10.0
 _CALL_S: Final = 0.25
 _SAMPLE_S: Final = 0.125
@@ -122,6 +126,20 @@ class DiskTier(Tier):
             if any(self.has(keys)):
                 self._writer.refresh(keys)
             self._writer.write(keys)
+            self._wait_at_shutdown()
+
+    def begin_shutdown(self) -> None:
+        """Writes at full speed, and makes stores wait for that, for ``_SHUTDOWN_S``."""
+        if self._writer.hurries_until_s == -math.inf:
+            self._writer.hurry(time.monotonic() + _SHUTDOWN_S)
+
+    def _wait_at_shutdown(self) -> None:
+        # The last stores may be as large as the GPU's cache, and would evict each other unwritten.
+        writer = self._writer
+        while time.monotonic() < writer.hurries_until_s and writer.backlog.has_work:
+            if writer.is_off or not writer.is_open or self.is_late:
+                return
+            time.sleep(0.001)
 
     def refresh(self, keys: Sequence[bytes], priority: float | None = None) -> None:
         priority = self._top_priority if priority is None else priority
@@ -197,6 +215,7 @@ class DiskTier(Tier):
     def counts(self) -> dict[str, int]:
         gauges = self._health.gauges()
         is_reliable = not (self._is_read_only or self._writer.backlog.is_behind)
+        is_reliable &= not self._writer.budget.is_spent
         return {
             "bytes_written_to_disk": self._writer.written_bytes,
             "objects_not_written": self._writer.backlog.skipped_count,

@@ -45,23 +45,6 @@ def check_volume(disk_path: str | Path) -> Volume:
     return unless_stalled(disk_path, lambda: _try_all(disk_path), TIMEOUT_S)
 
 
-def room_bytes(disk_path: str | Path, directory: Path) -> int | None:
-    """Returns the free bytes at a ``Volume.directory``, plus those that umbp's objects take.
-
-    Returns None if the volume tells no size, or cannot be read.
-    """
-
-    def measure() -> int | None:
-        with contextlib.suppress(OSError):
-            volume = os.statvfs(directory)
-            # A volume without a size, as each ramfs, has no blocks.
-            if volume.f_blocks:
-                return volume.f_bavail * volume.f_frsize + held_bytes(disk_path)
-        return None
-
-    return unless_stalled(disk_path, measure, TIMEOUT_S)
-
-
 def held_bytes(disk_path: str | Path) -> int:
     """Returns the size of this user's objects on a disk."""
     return sum(file.stat().st_size for file in own_folder(disk_path).path.glob("*/*.data"))

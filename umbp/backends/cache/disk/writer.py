@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.disk.backlog import NEW, Backlog
 from umbp.backends.cache.disk.bounce import BounceBuffer, objects_per_call
+from umbp.backends.cache.disk.budget import Budget
 from umbp.backends.cache.disk.catalog import Catalog
 from umbp.backends.cache.disk.checker import Checker
 from umbp.backends.cache.disk.claim import Claim
@@ -99,9 +100,11 @@ class Writer:
         self.checker = Checker(self.store, self.errors)
         self.path = share.folder.path
         self.is_open = False
+        self.hurries_until_s = -math.inf
         self.claim = Claim(share)
         self.probe = Probe(folder, self.store, self.checker, self.errors)
-        self.space = Space(self.store)
+        self.space = Space(self.store, self.path)
+        self.budget = Budget(share.folder, self.store, is_on=share.has_budget)
         self.written_bytes = 0
         self.opening = Opening(0.0, 0, 0)
         self.catalog = Catalog(self.store.index, self.checker.unverified)
@@ -157,6 +160,11 @@ class Writer:
         self.checker.recheck(segment, self.catalog.as_stored(keys))
         self._has_news.set()
 
+    def hurry(self, until_s: float) -> None:
+        """Lets writes go as at a shutdown, until this time."""
+        self.hurries_until_s = until_s
+        self._has_news.set()
+
     def finish(self) -> None:
         """Makes ``run`` do what is queued at full speed, and return."""
         self._is_closing.set()
@@ -188,8 +196,9 @@ class Writer:
         while not self.is_off and attempts:
             self._has_news.clear()
             is_closing = self._is_closing.is_set()
+            hurries = is_closing or time.monotonic() < self.hurries_until_s
             try:
-                due_s = self._step(bounce, is_closing) if self.is_open else self._open()
+                due_s = self._step(bounce, hurries) if self.is_open else self._open()
             except OSError as error:
                 self.errors.note(error)
                 self.has_started.set()
@@ -202,9 +211,8 @@ class Writer:
                 continue
             self.begun_s = math.inf
             if (pause_s := due_s - time.monotonic()) > 0:
-                if is_closing and not (
-                    self.is_open and (self.backlog.has_work or self.writes.keys)
-                ):
+                has_work = self.backlog.has_work and not self.budget.is_spent
+                if is_closing and not (self.is_open and (has_work or self.writes.keys)):
                     return
                 round_s = ROUND_S if is_closing else self._next_round_s - time.monotonic()
                 self._has_news.wait(min(pause_s, round_s))
@@ -226,8 +234,7 @@ class Writer:
                 self.has_started.set()
             return math.inf if self._is_closing.wait(RETRY_S) else 0.0
         self.ranks.join()
-        self._set_capacity()
-        self.store.open()
+        self.space.open(*self._part_of_disk())
         self.opening = Opening(time.monotonic(), self.store.used_bytes, self.written_bytes)
         self.is_open, self._next_round_s = True, time.monotonic() + ROUND_S
         if self._has_waited:
@@ -237,7 +244,7 @@ class Writer:
         return 0.0
 
     def _keeps_folders(self, is_closing: bool) -> bool:
-        """Returns whether this pool keeps its folders. Probes the disk if a round is due."""
+        """Returns whether this pool keeps its folders. If a round is due, it checks the disk."""
         if self.claim.is_lost():
             return False
         if is_closing or time.monotonic() < self._next_round_s:
@@ -248,7 +255,11 @@ class Writer:
         self.probe.run(self._note_progress, writes=writes)
         self._probed_at_bytes = self.written_bytes
         self._next_round_s = time.monotonic() + ROUND_S
-        return not self.claim.must_yield()
+        if self.claim.must_yield():
+            return False
+        self._set_capacity()
+        self.budget.look()
+        return True
 
     def _let_go(self) -> None:
         with contextlib.suppress(OSError):
@@ -281,7 +292,7 @@ class Writer:
         elif self._next_write_s > time.monotonic() and not is_closing:
             return min(self.checker.due_s, self._next_write_s)
         elif self.backlog.queue:
-            self._write_next(bounce)
+            return 0.0 if self._write_next(bounce, is_closing) else self.checker.due_s
         elif self._plan(is_closing):
             self._wait_for_ranks.reset()
         else:
@@ -320,10 +331,11 @@ class Writer:
         is_sound = not (self._backoff.due_s or self.space.is_cut)
         return self.writes.has_room(self._under_way_bytes if is_sound else 0)
 
-    def _write_next(self, bounce: BounceBuffer) -> None:
+    def _write_next(self, bounce: BounceBuffer, is_closing: bool) -> bool:
         """Writes the next missing objects of the first queued chain, as many as one call takes.
 
         The rest of the chain stays queued, or is given up if not all of these could be written.
+        Returns False, and changes nothing, if the budget is spent.
         """
         chain, used_ns = self.backlog.queue[0]
         call_bytes = min(self.store.segment_bytes, self.writes.depth.call_bytes)
@@ -336,6 +348,12 @@ class Writer:
         first = [*present, False].index(False)
         end = [*present, True].index(True, first)
         piece = chain.cut(slice(first, end))
+        size_bytes = len(piece.keys) * Shape.of(piece.object_bytes).disk_bytes
+        was_spent = self.budget.is_spent
+        if not self.budget.allows(size_bytes + self.writes.size_bytes, is_closing=is_closing):
+            if not was_spent:
+                self.ranks.step_aside()
+            return False
         try:
             done = first + self._write(piece, used_ns, bounce)
         except OSError as error:
@@ -348,6 +366,7 @@ class Writer:
             self.backlog.give_up(rest.keys)
         elif rest.keys:
             self.backlog.queue.appendleft((rest, used_ns))
+        return True
 
     def _write(self, chain: Chain, used_ns: int, bounce: BounceBuffer) -> int:
         """Writes objects up to the first one that host memory has lost. Returns how many.
@@ -430,7 +449,12 @@ class Writer:
             self.space.note_full(len(chain.keys) * Shape.of(chain.object_bytes).disk_bytes)
 
     def _set_capacity(self) -> None:
-        self.space.allow(int(self._share.capacity_bytes * self.ranks.scale))
+        self.space.allow(*self._part_of_disk(), self.writes.size_bytes)
+
+    def _part_of_disk(self) -> tuple[int, float]:
+        """Returns this pool's capacity, and which share of the engine's capacity that is."""
+        share, scale = self._share, self.ranks.scale
+        return int(share.capacity_bytes * scale), share.fraction * scale
 
     def _note_progress(self) -> None:
         self.begun_s = time.monotonic() + (0.0 if self.is_open else _OPENING_S)

@@ -42,9 +42,14 @@ class Writes:
         self._threads = DaemonExecutor(1, "umbp-disk-fill")
         self._running: dict[Future[None], Write] = {}
 
+    @property
+    def size_bytes(self) -> int:
+        """The size of all running writes."""
+        return sum(one.size_bytes for one in self._running.values())
+
     def has_room(self, bytes_max: int) -> bool:
         """Returns whether the queue depth allows a write, and running ones fit ``bytes_max``."""
-        size_bytes = sum(one.size_bytes for one in self._running.values())
+        size_bytes = self.size_bytes
         return size_bytes <= bytes_max and self.depth.has_room(len(self._running), size_bytes)
 
     def start(self, write: Write, fill: Callable[[], None]) -> None:

@@ -1,0 +1,133 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A disk leaves 5 % of its volume free, and gives up no more KV for that than it must."""
+
+import contextlib
+import math
+
+import pytest
+from disk_rig import BLOCK, DiskRig, prompt, used_bytes
+from disk_volumes import SmallVolume
+from waiting import until
+
+from umbp.backends.cache.disk import space, writer
+
+BLOCKS = 400
+NO_BUDGET = {"disk_write_bytes_per_s": 1 << 30}
+
+
+@pytest.fixture
+def volume(tmp_path, monkeypatch):
+    monkeypatch.setattr(writer, "ROUND_S", 0.01)
+    return SmallVolume(tmp_path, BLOCKS * BLOCK, monkeypatch)
+
+
+def open_rig(path, **site):
+    return DiskRig(path, disk=100 * BLOCKS, options=NO_BUDGET, **site)
+
+
+def rounds(rig, count=3):
+    """Waits until the writer has nothing to write, and has looked at its volume again."""
+    own = rig.tier._writer
+    until(lambda: not own.backlog.has_work)
+    for _ in range(count):
+        until(lambda due_s=own._next_round_s: own._next_round_s > due_s)
+
+
+def on_disk(rig, numbers, rank=0):
+    return [sum(rig.tier.contains(prompt(one, rank=rank))) for one in numbers]
+
+
+@pytest.mark.parametrize("count", [1, 4])
+def test_ranks_fill_the_volume_evenly_up_to_its_free_share(tmp_path, volume, count):
+    with contextlib.ExitStack() as stack:
+        rigs = [
+            stack.enter_context(open_rig(tmp_path, rank=rank, rank_count=count))
+            for rank in range(count)
+        ]
+        for number in range(40 // count):
+            for rank, rig in enumerate(rigs):
+                rig.store(prompt(number, rank=rank))
+            for rank, rig in enumerate(rigs):
+                until(lambda: all(rig.tier.contains(prompt(number, rank=rank))))  # noqa: B023
+            assert volume.free_share >= 0.05
+        assert volume.free_share < 0.1
+        assert min(one.count("disk_used_bytes") for one in rigs) > 0.8 * BLOCKS * BLOCK / count
+        assert {one.state for one in rigs} == {"ok"}
+
+
+def test_a_second_engine_gets_room_on_a_volume_that_the_first_has_filled(tmp_path, volume):
+    with open_rig(tmp_path / "a") as first, open_rig(tmp_path / "b") as second:
+        for number in range(30):
+            first.write(prompt(number))
+        for number in range(60):
+            second.store(prompt(number))
+            rounds(second, 1)
+            rounds(first, 1)
+        assert second.count("disk_used_bytes") > 0.2 * BLOCKS * BLOCK
+        assert volume.free_share >= 0.05
+
+
+def test_an_idle_disk_gives_its_oldest_kv_to_a_program_that_fills_the_volume(tmp_path, volume):
+    with open_rig(tmp_path) as rig:
+        for number in range(12):
+            rig.write(prompt(number))
+        volume.fill(0.07)
+        rounds(rig)
+        assert on_disk(rig, range(12)) == [16] * 12
+        volume.fill()
+        until(lambda: volume.free_share >= 0.05)
+        rounds(rig)
+        assert on_disk(rig, range(2, 12)) == [16] * 10
+        volume.others_bytes = 0
+        for number in range(12, 20):
+            rig.write(prompt(number))
+    with open_rig(tmp_path) as rig:
+        assert [rig.restore(prompt(one)) for one in range(2, 20)] == [16] * 18
+
+
+def test_a_disk_that_cannot_free_enough_keeps_its_kv_and_its_size(tmp_path, volume, caplog):
+    volume.total_bytes *= 100
+    with open_rig(tmp_path) as rig:
+        for number in range(8):
+            rig.write(prompt(number))
+        size_bytes = used_bytes(tmp_path)
+        volume.fill(0.01)
+        rounds(rig)
+        assert (on_disk(rig, range(8)), rig.state) == ([16] * 8, "full")
+        rig.write(prompt(8))
+        assert used_bytes(tmp_path) <= size_bytes
+    assert "umbp leaves 5 % of the disk's volume free" in caplog.text
+
+
+def test_a_volume_that_frees_nothing_costs_only_one_try(tmp_path, volume):
+    volume.keeps_deleted = True
+    with open_rig(tmp_path) as rig:
+        for number in range(12):
+            rig.write(prompt(number))
+        volume.fill()
+        rounds(rig, 10)
+        assert on_disk(rig, range(2, 12)) == [16] * 10
+
+
+@pytest.mark.parametrize("later", ["writes", "time"])
+def test_a_disk_that_has_filled_its_volume_opens_whole_and_shrinks_later(tmp_path, volume, later):
+    with open_rig(tmp_path) as rig:
+        for number in range(20):
+            rig.write(prompt(number))
+    volume.fill(0.001)
+    with open_rig(tmp_path) as rig:
+        assert [rig.restore(prompt(one)) for one in range(20)] == [16] * 20
+        rounds(rig)
+        assert on_disk(rig, range(20)) == [16] * 20
+        if later == "time":
+            rig.tier._writer.space._grace_s = -math.inf
+        for number in range(20, 24) if later == "writes" else ():
+            rig.write(prompt(number))
+        until(lambda: volume.free_share >= space.FREE_SHARE)
+
+
+def test_a_volume_without_a_size_limits_nothing(tmp_path, volume):
+    volume.total_bytes = 0
+    with DiskRig(tmp_path) as rig:
+        rig.write(prompt(0))
+        assert rig.count("disk_capacity_bytes") == 1024 * BLOCK
