@@ -173,7 +173,9 @@ class Copies(Protocol):
 
 
 class Tier(Copies, Protocol):
-    """Storage below host memory. Thread-safe. Only ``promote`` and ``close`` may wait for I/O.
+    """Storage below host memory. Thread-safe.
+
+    Only ``promote`` and ``close`` may wait for I/O, and ``write_behind`` at a shutdown.
 
     A tier copies to and from host memory itself, as a caller of that memory's ``LocalManager``.
 

@@ -151,6 +151,11 @@ class RetentionPolicy:
         """The clock of all priorities: it counts the requests that have ended."""
         return self._model.now
 
+    @property
+    def is_undersized(self) -> bool:
+        """Whether the pool is exclusive, and still has no room for the KV of running requests."""
+        return self._is_on and self._model.is_too_small and self._rules.is_simple
+
     def note_disk(self, speed: DiskSpeed) -> None:
         """Records a rank's ratio of disk to host memory. ``observe`` uses the smallest."""
         self._disk_ratios[speed.rank] = speed.size_ratio
@@ -326,9 +331,10 @@ class RetentionPolicy:
         self._is_on = is_on
         self._has_evict_first_copies |= is_on
         if self._lazy is not None:
-            self._lazy.is_pool_undersized = (
-                is_on and self._model.is_too_small and self._rules.is_simple
-            )
+            # A shutdown has no time for the GPU's whole cache, so a disk that writes all new KV
+            # gets it at once.
+            is_written = min(self._disk_ratios.values(), default=0.0) > 0
+            self._lazy.is_pool_undersized = self.is_undersized and not is_written
 
     def _last_first(self, part: LeasePart) -> LeasePart:
         """Sorts blocks for eviction: by rising priority, and each prompt from its end."""

@@ -612,6 +612,26 @@ class RefreshPlanner:
             ranges = [(index, 0, len(hashes), 1)]
             self._plans.append(RefreshPlan.of(context.request_id, PrefixUse.SPARE, hashes, ranges))
 
+    def store_ended(self, lease: TransferLease) -> None:
+        """Has an undersized pool evict a running request's new blocks first, after their store.
+
+        They were stored only for the disk, and stay until it has them. Like all other blocks on
+        the GPU, they get deferred stores.
+        """
+        self._follow_epoch()
+        context = lease.request
+        if self._lazy is None or context is None or lease.failed or not self._policy.is_undersized:
+            return
+        admitted = self._admitted.get(context)
+        if admitted and admitted.priority is None and self._core.may_store_again(context):
+            self._lazy.defer(lease.parts)
+            for part in lease.parts:
+                hashes = part.block_hashes
+                ranges = [(part.group_index, 0, len(hashes), 1)]
+                self._plans.append(
+                    RefreshPlan.of(context.request_id, PrefixUse.SPARE, hashes, ranges)
+                )
+
     def offloaded(self, lease: TransferLease) -> None:
         """Gives blocks the priority of their last request, after their deferred store has ended.
 
