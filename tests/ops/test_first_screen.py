@@ -87,6 +87,7 @@ BLIND = {"umbp_disk_has_unseen_misses": 1}
 UNKNOWN = "Unknown: run umbp size --config"
 WRITES = "Disk falls behind: see disk_write_bytes_per_s"
 MISSES = BOTH | REUSE | prefill(20, 80) | {restored("disk"): 20}
+SPENT, BUDGET = {disk("budget_spent"): 1}, "Write budget spent: set disk_write_bytes_per_s"
 WAS_SLOW = {disk("slow"): 1}
 
 
@@ -103,6 +104,8 @@ SIZES = {
     "slow reads": (MISSES | {LEFT_ON_DISK: 20, DISK_EVICTED: 9}, "Disk reads too slowly", 0.2),
     "a few slow reads": (MISSES | {LEFT_ON_DISK: 2, DISK_EVICTED: 9}, "Too small", 0.2),
     "skipped writes": (MISSES | {UNWRITTEN: 9}, WRITES, 0.2),
+    "a spent budget": (MISSES | SPENT | {UNWRITTEN: 9}, BUDGET, 0.2),
+    "a spent budget that costs little": (MISSES | SPENT | prefill(4, 96), "Large enough", 0.04),
     "skipped writes that cost little": (
         MISSES | prefill(4, 96) | {UNWRITTEN: 9},
         "Large enough",
@@ -175,6 +178,7 @@ STATES = [
     ("disk", "Slow", {disk("ok"): 1, LEFT_ON_DISK: 20} | prefill(20, 80)),
     ("disk", "OK", {disk("ok"): 1, LEFT_ON_DISK: 2} | prefill(2, 98)),
     ("disk", "Damaged", {disk("slow"): 1, "umbp_disk_damaged_objects_total": 1}),
+    ("disk", "Write budget spent", {disk("slow", 1): 1} | SPENT),
     ("disk", "Not in use", {disk("held"): 1}),
     ("disk", "Fault", {disk("held"): 1, disk("read_only", 1): 1}),
     ("disk", "Not reported", {disk("ok"): 0}),

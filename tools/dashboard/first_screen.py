@@ -38,6 +38,7 @@ _STATES: Final = {
     "Not reported": "orange",
     "No disk": "text",
     "Report a bug": "red",
+    "Write budget spent": "orange",
 }
 
 
@@ -154,6 +155,7 @@ def _states() -> dict[str, str]:
         "Fault": disk("stalled|failing|read_only|full|off"),
         "Damaged": rose("disk_damaged_objects_total"),
         "Not in use": disk("held|opening"),
+        "Write budget spent": disk("budget_spent"),
         "Slow": f"max_over_time({slow}[{_LATELY}]) > 0 or {reads_slowly}",
         "OK": disk("ok"),
         "Not reported": f"{series('disk_state')} or ({has_disk} and on () {runs})",

@@ -5,6 +5,7 @@ from typing import Final
 
 from dashboard.grafana import Panel, Rows
 from dashboard.queries import by_replica, of_replica, rate, series
+from umbp.backends.disk_state import DiskState
 
 _NO_DISK: Final = "No disk"
 
@@ -43,10 +44,9 @@ def _quantiles(name: str) -> dict[str, str]:
 
 
 def _disk_states() -> dict[str, str]:
-    states = ("ok", "slow", "opening", "held", "full", "read_only", "failing", "stalled", "off")
     return {
         legend: f"{query} > 0"
-        for state in states
+        for state in (one.value for one in DiskState)
         for legend, query in _gauge(
             state.replace("_", "-"), "disk_state", f'state="{state}"'
         ).items()

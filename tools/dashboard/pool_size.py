@@ -13,6 +13,7 @@ _BLAMED_SHARE: Final = 0.5
 
 VERDICTS: Final = {
     6: ("Disk reads too slowly", "orange"),
+    8: ("Write budget spent: set disk_write_bytes_per_s", "orange"),
     7: ("Disk falls behind: see disk_write_bytes_per_s", "orange"),
     2: ("Too small", "orange"),
     3: ("Large enough", "green"),
@@ -92,6 +93,7 @@ def capacity_misses() -> dict[str, str]:
     has_reuse = f"{_total('returned_tokens_total')} > 0 or {_total('restored_tokens_total')} > 0"
     conditions = (
         _with(misses_much, unread),
+        _with(misses_much, _was_set("disk_state", 'state="budget_spent"')),
         _with(misses_much, _writes_cost_hits()),
         _with(misses_much, _is_full(), unless=(disk_has_room,)),
         _with(misses_little, has_reuse),

@@ -136,7 +136,8 @@ def size(
     and compares sticky routing, random routing and a shared pool for several replicas.
     """
     from umbp import sizing
-    from umbp.cli.size_disk import READ_FLAG
+    from umbp.backends.host.disk import DEFAULT_WRITE_BYTES_PER_S
+    from umbp.cli.size_disk import READ_FLAG, WRITE_OPTION
     from umbp.cli.size_plan import (
         count_engines,
         driver_limit,
@@ -175,7 +176,8 @@ def size(
     sizes = _parse_sizes("--pool", pool)
     disks = [] if disk in (_AUTO, "none") else list(filter(None, _parse_sizes("--disk", disk)))
     disk_bytes = 0 if disk else pool_option(plan, "disk_capacity_bytes")
-    write_rate = pool_option(plan, "disk_write_bytes_per_s")
+    has_budget = bool(pool_option(plan, "has_write_budget"))
+    write_rate = pool_option(plan, WRITE_OPTION) or DEFAULT_WRITE_BYTES_PER_S * has_budget
     if (disks or disk == _AUTO) and not write_rate:
         raise ConfigError(f"--disk {disk}: backend {plan.backend_name} has no disk; omit the flag")
     has_disk = bool(disks or disk_bytes) or disk == _AUTO
@@ -229,6 +231,7 @@ def size(
         names_backend="backend" in plan.raw,
         tokens_per_s=plan.prefill_tokens_per_s,
         joins_server=joins_server(plan),
+        has_write_budget=has_budget,
         pays=pays,
         engines_from=count.source,
         is_data_parallel=plan.file.count("data-parallel-size") > 1,

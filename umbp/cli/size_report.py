@@ -57,6 +57,7 @@ class SizeQuestion:
     is_data_parallel: bool
     knows_blocks: bool
     joins_server: bool = False
+    has_write_budget: bool = False
     pays: PayingRate | None = None
     driver: DriverLimit = attrs.Factory(DriverLimit)
 
@@ -100,7 +101,10 @@ class SizeReport:
         for warning in self._disk_warnings():
             self._log.notes.warn(warning)
         self._is_misread = self._log.notes.may_be_misread
-        self._writes = WriteAdvice(forecast, self._writing_pool(sizes)) if self._rates else None
+        self._writes = None
+        if self._rates:
+            pool = self._writing_pool(sizes)
+            self._writes = WriteAdvice(forecast, pool, has_budget=question.has_write_budget)
         self._advice = [*self._doubt(), *self._advise(self._enough or max(sizes, default=own))]
 
     def _writing_pool(self, sizes: Sequence[int]) -> int:
@@ -205,6 +209,7 @@ class SizeReport:
 
     def _disk_advice(self) -> Iterator[str]:
         if self._writes:
+            yield from self._writes.on_budget(is_of_server=self._question.joins_server)
             yield from self._writes.on_higher_limit(is_of_server=self._question.joins_server)
         if self._enough_disk:
             hits = self._forecast.disk_hits(self._enough_disk, self._disk_pool)
@@ -401,7 +406,9 @@ class SizeReport:
     def _writes_as_json(self) -> dict[str, Any]:
         """The recommended drive writes are those of the recommended disk, with the higher limit."""
         writes, higher, now, advised, without, rated = self._writes, None, None, None, None, None
+        budget = None
         if writes:
+            budget = writes.within_budget and self._row(writes.pool_bytes, writes.within_budget)
             higher = writes.higher and writes.higher.bytes_per_s
             without = self._row(writes.pool_bytes, writes.without)
             if writes.rated:
@@ -417,6 +424,7 @@ class SizeReport:
             "recommended_disk_drive_writes_per_day": advised,
             "without_disk": without,
             "within_drive_rating": rated,
+            "within_write_budget": budget,
         }
 
     def _row(self, size: int | None, hits: Hits, key: str = "pool_bytes") -> dict[str, Any]:

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
+from umbp.backends.cache.disk.budget import VOLUMES_A_DAY
 from umbp.cli.size_disk import WRITE_OPTION, matters
 from umbp.options import format_size
 from umbp.sizing.forecast import SHARED, Forecast, Hits
@@ -23,7 +24,7 @@ _KEEPS_UP: Final = 0.001
 """A limit on writes is high enough if it costs at most this share of the prefill."""
 _RATES: Final = tuple(count << bits for bits in (10, 20, 30) for count in range(1, 1024))
 """Whole numbers of KiB, MiB and GiB."""
-_RATED_DWPD: Final = 3
+_RATED_DWPD: Final = VOLUMES_A_DAY
 """SSDs are usually rated for 1 to this many drive writes a day."""
 _RATED: Final = f"SSDs are usually rated for 1 to {_RATED_DWPD} DWPD"
 _UNLESS: Final = "unless KV must survive a restart"
@@ -61,14 +62,17 @@ class WriteAdvice:
         without: The hits of that pool without a disk.
         now: The present limit.
         rated: The highest limit within a usual drive's rating, or None if all are within it.
+        within_budget: The hits of a whole day if the write budget costs some, or else None.
         higher, lower: The limit that is advised. At least one of them is None.
     """
 
-    def __init__(self, forecast: Forecast, pool_bytes: int) -> None:
+    def __init__(self, forecast: Forecast, pool_bytes: int, *, has_budget: bool) -> None:
         self._forecast, self.pool_bytes = forecast, pool_bytes
         self._rated_daily_bytes = _RATED_DWPD * forecast.disk_bytes
         self.without = forecast.hits(pool_bytes, disk_bytes=0)
         self.now = self._with_limit(forecast.deployment.disk_limits.write_bytes_per_s or 0)
+        self._has_budget = has_budget
+        self.within_budget = self._daily_hits() if has_budget and self._wears(self.now) else None
         self._free = self._with_limit(0)
         self.rated = self._highest_rated() if self._wears(self._free) else None
         # If only a better drive makes the disk worth having, the advice is for such a drive.
@@ -83,6 +87,15 @@ class WriteAdvice:
     def costs_hits(self) -> bool:
         """Whether the present limit does."""
         return self._beats(self._free, self.now)
+
+    def _daily_hits(self) -> Hits | None:
+        """The disk works as without a budget until that is spent, and adds nothing afterwards."""
+        hits = self.now.hits
+        lost = round(hits.from_disk * (1 - self._rated_daily_bytes / self.now.daily_bytes))
+        if not matters(self._forecast, lost):
+            return None
+        left = hits.left_on_disk + lost
+        return Hits(hits.on_gpu, hits.restored - lost, hits.from_disk - lost, left)
 
     def _with_limit(self, rate: int) -> WriteLimit:
         """A rate of 0 sets no limit."""
@@ -114,6 +127,21 @@ class WriteAdvice:
             return None
         return self._with_limit(rates[bisect_left(rates, True, hi=len(rates) - 1, key=keeps_up)])
 
+    def on_budget(self, *, is_of_server: bool) -> Iterator[str]:
+        """Says what the write budget costs, and how to lift it, if it costs hits."""
+        if hits := self.within_budget:
+            now = self.now
+            hours = 24 * self._rated_daily_bytes / now.daily_bytes
+            enough = format_size(int(now.daily_bytes / VOLUMES_A_DAY), round_up=True)
+            yield (
+                f"The write budget costs hits on a volume below {enough}: without {WRITE_OPTION}, "
+                f"umbp writes at most {VOLUMES_A_DAY} times the volume's size a day. On a volume "
+                f"of {format_size(self._forecast.disk_bytes)}, that lasts {_figure(hours)} hours, "
+                f"and over a day, {self._then_saves(now._replace(hits=hits), 'saves about')}. All "
+                "other figures are those without the budget. To lift it, "
+                f"{write_setting(now.bytes_per_s, is_of_server=is_of_server)}."
+            )
+
     def on_higher_limit(self, *, is_of_server: bool) -> Iterator[str]:
         """Advises the higher limit, if there is one."""
         if higher := self.higher:
@@ -129,7 +157,8 @@ class WriteAdvice:
         if self.now.daily_bytes:
             yield self._drive_writes(advised_disk_bytes)
         drive, chosen = format_size(self._forecast.disk_bytes), self.higher or self.now
-        wears = f"{_RATED}, so this traffic would wear out a drive of {drive} early."
+        lifted = "without the budget, " * self._has_budget
+        wears = f"{_RATED}, so {lifted}this traffic would wear out a drive of {drive} early."
         if not self._is_worth(self._free):
             yield f"{wears} " * self._wears(chosen) + (
                 f"A disk of {drive} is not worth having: with any limit on writes, "
@@ -163,16 +192,17 @@ class WriteAdvice:
                 for size in disks
             )
 
+        verb = "would write" if self._has_budget and self._wears(self.now) else "writes"
         text = (
-            f"At the log's mean rate, umbp writes {format_size(int(self.now.daily_bytes))} a day. "
+            f"At the log's mean rate, umbp {verb} {format_size(int(self.now.daily_bytes))} a day. "
             f"In drive writes a day (DWPD), that is {on_drives(self.now)}."
         )
         if self.higher:
             text += f" With the higher limit, it is {on_drives(self.higher)}."
         return text
 
-    def _then_saves(self, limit: WriteLimit) -> str:
-        return self._saves(limit, "then saves", f", instead of {self._share(self.now.hits)}")
+    def _then_saves(self, limit: WriteLimit, verb: str = "then saves") -> str:
+        return self._saves(limit, verb, f", instead of {self._share(self.now.hits)}")
 
     def _saves(self, limit: WriteLimit, verb: str = "saves", instead: str = "") -> str:
         return (

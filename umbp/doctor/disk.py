@@ -8,9 +8,11 @@ import time
 from pathlib import Path
 from typing import Final
 
+from umbp.backends.cache.disk import budget
 from umbp.backends.cache.disk.folder import FULL, advice_for, own_folder
 from umbp.backends.cache.disk.leftovers import describe_leftovers
 from umbp.backends.cache.disk.segments import new_pages
+from umbp.backends.cache.disk.space import FREE_SHARE, spare_bytes
 from umbp.backends.cache.disk.store import SegmentStore
 from umbp.backends.cache.disk.tier import READERS
 from umbp.backends.cache.disk.volume import check_volume, held_bytes, unless_stalled
@@ -28,6 +30,7 @@ from umbp.utils.threads import DaemonExecutor
 _OBJECT_BYTES: Final = 8 << 20
 _OBJECTS: Final = 16
 _MEASURE_S: Final = 60.0
+_NEARLY_SPENT: Final = 0.9
 _LEAST_WRITE_BYTES_PER_S: Final = 1 << 20
 """A GPU computes several GiB of KV a second, so a lower limit is hardly meant."""
 
@@ -48,6 +51,7 @@ def disk(host: Host, plan: EnginePlan) -> Finding:
             name, lambda: _space_and_speed(host, plan, directory, pays), _MEASURE_S
         )
         flaws += tuple(unless_stalled(name, lambda: describe_leftovers(name), _MEASURE_S))
+        flaws += unless_stalled(name, lambda: _doubts_about_budget(plan, directory), _MEASURE_S)
     except ConfigError as error:
         what, _, advice = str(error).rpartition("; ")
         return fail(what, advice)
@@ -66,6 +70,24 @@ def _doubts_about_limit(plan: EnginePlan) -> tuple[str, ...]:
     return (
         f"option disk_write_bytes_per_s is only {format_size(rate)}/s, so the disk gets next to no "
         'KV; write the limit with its unit, such as "500MiB", or let umbp size find one',
+    )
+
+
+def _daily_bytes(plan: EnginePlan, directory: Path) -> int:
+    """Returns the disk's write budget, or 0 if it has none."""
+    with contextlib.suppress(OSError):
+        if getattr(plan.pool_settings, "has_write_budget", False):
+            return budget.daily_bytes(directory)
+    return 0
+
+
+def _doubts_about_budget(plan: EnginePlan, directory: Path) -> tuple[str, ...]:
+    spent_bytes = budget.spent_bytes(own_folder(plan.disk_path))
+    if not 0 < _NEARLY_SPENT * (daily_bytes := _daily_bytes(plan, directory)) <= spent_bytes:
+        return ()
+    return (
+        f"umbp has spent {spent_bytes / daily_bytes:.0%} of the write budget within a day, so that "
+        f"budget costs hits; {budget.HOW_TO_LIFT}",
     )
 
 
@@ -102,7 +124,8 @@ def _space_and_speed(
             )
         advice = advice_for(error, "set option disk_path to another directory")
         return fail(f"{directory} cannot be used: {error}", advice)
-    room = (host.free_bytes(str(directory)) or 0) + held_bytes(name)
+    free_bytes = min(host.free_bytes(str(directory)) or 0, spare_bytes(directory))
+    room = max(0, int(free_bytes) + held_bytes(name))
     wanted, share = plan.pool_settings.disk_capacity_bytes, plan.local_disk_bytes
     what = (
         f"objects take up to {format_size(share)}, {format_size(room)} are available; "
@@ -110,6 +133,8 @@ def _space_and_speed(
     )
     if not is_direct:
         what += " through the page cache, because the volume refuses direct I/O"
+    if daily_bytes := _daily_bytes(plan, directory):
+        what += f"; the write budget is {format_size(daily_bytes)} a day"
     what += (
         f"; reading beats prefill from {pays}"
         if pays
@@ -119,7 +144,10 @@ def _space_and_speed(
         what += f", or {format_size(pays.bytes_per_s // plan.hosts)}/s on each host"
     fixes = []
     if room < share:
-        fixes.append(f"lower option disk_capacity_bytes, which is {format_size(wanted)}")
+        what += f"; umbp leaves {FREE_SHARE:.0%} of the volume free, so the disk stays smaller"
+        fixes.append(
+            f"free some space, or lower option disk_capacity_bytes, which is {format_size(wanted)}"
+        )
     pool = pool_bytes(plan)
     if pool and wanted < pool:
         what += (

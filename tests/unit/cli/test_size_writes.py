@@ -37,7 +37,7 @@ def size(tmp_path, capsys):
     def size(disk="none", limit="1GiB", pool="4MiB", rows=None, **options):
         (tmp_path / "log").write_text(json_lines(rows or chats()))
         flags = f"--json --bytes-per-token 1KiB --gpu-tokens 2000 --pool {pool} --disk {disk}"
-        config = json.dumps(options | {OPTION: limit})
+        config = json.dumps(options | ({OPTION: limit} if limit else {}))
         assert main(["size", str(tmp_path / "log"), *flags.split(), "--config", config]) == 0
         result = json.loads(capsys.readouterr().out)
         result["text"] = " ".join([*result["warnings"], result["advice"]])
@@ -88,6 +88,21 @@ def test_a_limit_is_raised_only_as_far_as_the_drive_lasts(size):
     assert (
         f"To save {saved(high):.1%}, it would need a drive for write-heavy" in at_rating["advice"]
     )
+
+
+@pytest.mark.parametrize("backend", ["memory", "shared"])
+def test_the_default_budget_is_named_only_where_it_costs_hits(size, backend):
+    default, lifted = (size("1GiB", limit, backend=backend) for limit in (None, "1GiB"))
+    within, without = (
+        default[name]["prefill_share_saved"] for name in ("within_write_budget", "without_disk")
+    )
+    lasts = 3 / default["disk_drive_writes_per_day"]
+    assert within - without == pytest.approx(lasts * (saved(lifted) - without), abs=0.001)
+    assert f"saves about {within:.1%} of the prefill" in default["advice"]
+    assert f'To lift it, set "{OPTION}": "1GiB"' in default["advice"]
+    for free in (lifted, size("8GiB", None, backend=backend)):
+        assert "budget" not in free["text"]
+        assert free["within_write_budget"] is None
 
 
 def test_quiet_hours_allow_a_higher_limit_in_the_busy_ones(size):

@@ -1,10 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
 """Paths with a shell's variables, and a disk whose size or limit on writes is too small."""
 
+from types import SimpleNamespace
+
 import pytest
 from doctor_findings import assert_found, found
 from fake_host import healthy_host
 
+from umbp.backends.cache.disk import budget
+from umbp.backends.cache.disk.folder import open_folder
 from umbp.doctor import disk
 
 SIZES = {"total_capacity_bytes": "64MiB", "disk_capacity_bytes": "64MiB"}
@@ -62,3 +66,16 @@ def test_an_implausible_limit_on_writes_gets_a_warning(host, backend, limit, sai
     options = {"backend": backend, pool: "64MiB", "disk_path": "kv", "disk_capacity_bytes": "64MiB"}
     outcome = found("disk", host, options | {"disk_write_bytes_per_s": limit})
     assert_found(outcome, "warn" if said else "ok", said)
+
+
+@pytest.mark.parametrize("backend", ["memory", "shared"])
+def test_a_spent_write_budget_gets_a_warning_until_it_is_lifted(host, tmp_path, backend):
+    pool = "capacity_bytes" if backend == "shared" else "total_capacity_bytes"
+    options = {"backend": backend, pool: "64MiB", "disk_capacity_bytes": "64MiB"}
+    options["disk_path"] = str(tmp_path / "kv")
+    assert_found(found("disk", host, options), "ok", "the write budget is")
+    folder = open_folder(options["disk_path"])
+    earlier = budget.Budget(folder, SimpleNamespace(written_bytes=0), is_on=True)
+    assert earlier.allows(int(0.97 * budget.daily_bytes(tmp_path)))
+    assert_found(found("disk", host, options), "warn", "costs hits", "set option disk_write_bytes")
+    assert_found(found("disk", host, options | {"disk_write_bytes_per_s": "1GiB"}), "ok")
