@@ -231,18 +231,19 @@ def test_vllm_alone_has_only_the_hits_of_its_gpu(tmp_path):
 def test_a_disk_keeps_to_its_rates_and_never_costs_turns(tmp_path):
     """The GPU holds two of eight agents, and the pool three."""
     trace = write_trace(tmp_path, 20_480, 0, 20, pause_s=8)
-    names = ["umbp", *(f"umbp+disk=16:{rates}" for rates in ("0.001:50", "5:0.01", "5:8", "5:50"))]
+    disks = "0.001:50", "5:0.01", "5:8", "5:50:1", "5:50:0"
+    names = ["umbp", *(f"umbp+disk=16:{one}" for one in disks)]
     options = "--agents 8 --gpu-tokens 49152 --pools 1.25 --warm-up 20 --seconds 40 --connectors "
     _, figures = run(tmp_path, trace, options + " ".join(names))
-    none, starved, unreadable, slow, fast = (figures[name] for name in names)
-    for useless in (starved, unreadable):
+    none, starved, unreadable, slow, fast, spent = (figures[name] for name in names)
+    for useless in (starved, unreadable, spent):
         assert useless.computed_share == pytest.approx(none.computed_share, rel=0.15)
         assert useless.turns_a_minute >= 0.97 * none.turns_a_minute
     assert fast.computed_share < 0.01 < 0.2 < none.computed_share
     read_s = 18_432 * LLAMA.token_bytes / 8e9
     assert fast.ttft_p90_s < read_s < slow.ttft_p90_s
     notes = {str(k.contender): one.notes for k, one in results.read(tmp_path / "runs.json").items()}
-    assert notes[names[1]]["written_gb_per_s"] == 0
+    assert notes[names[1]]["written_gb_per_s"] == notes[names[-1]]["written_gb_per_s"] == 0
 
 
 @pytest.mark.xslow

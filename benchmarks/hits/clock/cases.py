@@ -55,28 +55,34 @@ class Disk:
         size: In times the GPU's KV cache.
         write_gb_per_s: umbp's limit on writes, which the disk can sustain.
         read_gb_per_s: The disk's rate.
+        budget: The share of a day's write budget that is left at the start, on a volume of the
+            disk's size. None: the limit on writes lifts the budget.
     """
 
     size: float
     write_gb_per_s: float
     read_gb_per_s: float
+    budget: float | None = None
 
     @classmethod
     def parse(cls, text: str) -> "Disk":
-        """Reads what follows ``disk=``. Raises ``ConfigError`` unless that is three numbers."""
+        """Reads what follows ``disk=``: three or four numbers. Raises ``ConfigError``."""
         try:
             numbers = [float(one) for one in text.split(":")]
         except ValueError:
             numbers = []
-        if len(numbers) != 3 or not all(0 < one < math.inf for one in numbers):
+        are_positive = all(0 < one < math.inf for one in numbers[:3])
+        if len(numbers) not in (3, 4) or not (are_positive and 0 <= sum(numbers[3:]) <= 1):
             raise ConfigError(
                 f"--connectors has +disk={text}; give its size in times the GPU's KV cache, and "
-                "its GB/s of writes and of reads, such as +disk=8:1:5"
+                "its GB/s of writes and of reads, such as +disk=8:1:5, and perhaps the share of "
+                "the write budget that is left"
             )
         return cls(*numbers)
 
     def __str__(self) -> str:
-        numbers = (np.format_float_positional(one, trim="-") for one in attrs.astuple(self))
+        given = (one for one in attrs.astuple(self) if one is not None)
+        numbers = (np.format_float_positional(one, trim="-") for one in given)
         return "disk=" + ":".join(numbers)
 
 

@@ -7,6 +7,8 @@ they begin. Writes take the rate that ``disk_write_bytes_per_s`` allows, and do 
 """
 
 import contextlib
+import math
+import shutil
 import tempfile
 import threading
 import time
@@ -83,7 +85,7 @@ class TimedDisk(Umbp):
     ) -> None:
         rate = max(1, round(1e9 * disk.write_gb_per_s / scale))
         super().__init__(blocks, block_bytes, disk_write_bytes_per_s=rate, **options)
-        self._scale = scale
+        self._scale, self._disk = scale, disk
         self._reads = _Reads(1e9 * disk.read_gb_per_s / scale, self._stop_prefetch)
         self._write_s = self._due_s = 0.0
         self._load_ends_s: dict[int, float] = {}
@@ -116,6 +118,17 @@ class TimedDisk(Umbp):
         self._writer.store._io = self._reads
         with self._on_writer_time():
             self._writer._open()
+        if self._disk.budget is not None:
+            self._give_budget(self._disk.budget)
+
+    def _give_budget(self, share: float) -> None:
+        """Turns the budget on, after an earlier engine has left this share of it."""
+        from umbp.backends.cache.disk import budget  # The judge's last release may lack it.
+
+        folder, store = self._writer._share.folder, self._writer.store
+        spent_bytes = (1 - share) * budget.daily_bytes(folder.path)
+        budget.Budget(folder, store, is_on=True).allows(int(spent_bytes), is_closing=True)
+        self._writer.budget = budget.Budget(folder, store, is_on=True)
 
     def pass_time(self, now_s: float) -> None:
         """Lets the disk write and prefetch until this time."""
@@ -181,6 +194,11 @@ def open_disks(
     blocks, block_bytes = model.block_count, model.block_bytes
     scale = model.blocks.tokens * times.token_bytes / block_bytes
 
+    capacity_bytes = int(disk.size * blocks * block_bytes)
+
+    def volume(_: object) -> SimpleNamespace:
+        return SimpleNamespace(total=capacity_bytes, free=math.inf)
+
     def objects_per_call(object_bytes: int, *_: int) -> int:
         return max(1, int(_CALL_BYTES / scale / object_bytes))
 
@@ -198,6 +216,7 @@ def open_disks(
             mock.patch.object(tier.DiskTier, "is_late", False),
             mock.patch.object(probe.Probe, "run", _nothing),
             mock.patch.object(bounce, "_copy", _nothing),
+            mock.patch.object(shutil, "disk_usage", volume),
             mock.patch.object(formats, "checksum", _no_checksum),
         ):
             stack.enter_context(patch)
@@ -208,7 +227,7 @@ def open_disks(
                 scale,
                 disk,
                 disk_path=f"{folder}/{number}",
-                disk_capacity_bytes=int(disk.size * blocks * block_bytes),
+                disk_capacity_bytes=capacity_bytes,
                 key_namespace="hits",
             )
             for number in range(engine_count)
