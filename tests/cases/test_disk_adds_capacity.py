@@ -14,7 +14,7 @@ import managers
 import pytest
 from hybrid_queue import steady_engine
 from partial_restores import serve
-from waiting import until
+from waiting import PATIENCE_S, until
 
 from umbp.backends.base import DISK_READ_RATE
 from umbp.backends.cache.disk.tier import DiskTier
@@ -60,9 +60,12 @@ class Site:
             for prompt in PROMPTS:
                 restored += serve(self.engine, prompt)[0]
                 if self.waits_for_disk:
-                    until(lambda: not self.writer.backlog.has_work)
-                    until(lambda: self.writer.begun_s == math.inf)
+                    self.wait_for_disk()
         return restored, (self.side.counters()["bytes_stored"] - before) // PAGE_BYTES
+
+    def wait_for_disk(self):
+        until(lambda: not self.writer.backlog.has_work)
+        until(lambda: self.writer.begun_s == math.inf)
 
     def close(self):
         self.engine.close()
@@ -120,15 +123,44 @@ def test_a_disk_that_has_caught_up_gets_new_prompts_at_once(open_site):
 
 
 @pytest.mark.usefixtures("slow_reads")
-def test_an_orderly_shutdown_writes_what_only_the_gpu_has(open_site):
+def test_a_disk_that_is_slow_to_read_gets_new_prompts_at_once(open_site):
     with open_site(8) as site:
         site.cycle(2)
-        assert site.side._lazy.defers
+        assert site.side._refreshes.is_exclusive
         serve(site.engine, last := [7] * 65)
-        site.side.store_deferred()
-        serve(site.engine, [1, 2])
     with open_site(8, disk_restore="always") as site:
         assert serve(site.engine, last)[0] == 64
+
+
+@pytest.mark.usefixtures("slow_reads")
+def test_a_running_prompt_that_the_disk_has_takes_no_room_in_an_exclusive_pool(open_site):
+    with open_site(8) as site:
+        site.cycle(3)
+        request = site.engine.add(random.Random(99).choices(range(3, 500), k=97), 30)
+        for _ in range(12):
+            site.engine.step()
+            site.wait_for_disk()
+        assert request.received
+        for one in PROMPTS[:3]:  # Their blocks need room in the pool.
+            site.engine.add(one, 1)
+        for _ in range(12):
+            site.engine.step()
+        assert not request.finished
+        in_pool = b"".join(managers.held_keys(site.host))
+        hashes = request.source.block_hashes[:24]
+        assert sum(one in in_pool for one in hashes) <= len(hashes) / 2
+
+
+def test_an_orderly_shutdown_writes_all_that_only_the_gpu_has(open_site, monkeypatch):
+    monkeypatch.setattr("umbp.backends.cache.disk.tier._SHUTDOWN_S", PATIENCE_S)
+    pool = {"total_capacity_bytes": BLOCKS // 2 * PAGE_BYTES}
+    with open_site(8, **pool, **STARVED) as site:
+        site.cycle()
+        assert site.side._lazy.defers
+        site.side.store_deferred()
+        until(lambda: not (site.engine.step() or site.side.has_open_transfers()))
+    with open_site(8, disk_restore="always") as site:
+        assert [serve(site.engine, one)[0] for one in PROMPTS[-10:]] == [64] * 10
 
 
 @pytest.mark.parametrize("is_slow", [False, True])

@@ -193,6 +193,8 @@ class CoreDriver:
         elif lease.request is None and self._lazy is not None:
             self._lazy.put_back(lease)
             self._refreshes.offloaded(lease)
+        elif lease.kind is LeaseKind.STORE:
+            self._refreshes.store_ended(lease)
 
     def take_metadata(
         self, *, computes: bool, starts_requests: bool, store_blocks: int | None

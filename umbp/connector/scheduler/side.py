@@ -478,6 +478,7 @@ class SchedulerSide:
         # Refreshes come after the message's transfers, which decide whether they can wait.
         if not self._refresh_timing.puts_off(metadata, computes=computes, starts_requests=starts):
             metadata.refreshes = self._refreshes.take_plans()
+        metadata.shuts_down = not self._store_queue.is_limited
         metadata.reset_job_id = self._resets.last_job_id
         metadata.was_reset = self._weight_checks.tells_of_reset
         metadata.follows_end = self._follows_end or bool(output.finished_req_ids)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Hashable, Sequence
 from typing import Final
 
 from umbp.backends.base import EpochSource, LookupQuestion, PoolStats, WorkerPool
+from umbp.backends.disk_state import WritesBehind
 from umbp.backends.gauges import SharesGauges
 from umbp.backends.layered import GroupKeys
 from umbp.backends.lookup.pins import PinTable
@@ -176,6 +177,8 @@ class WorkerSide:
         if metadata.epoch != self._epochs.current:
             self._epochs.enter(metadata)
         self._sleep.note_step(metadata)
+        if metadata.shuts_down and isinstance(self._pool, WritesBehind):
+            self._pool.begin_shutdown()
         if self._manages_pool:
             self._refreshes = metadata.refreshes
         self._is_idle, self._unread = metadata.is_idle, metadata.unread
