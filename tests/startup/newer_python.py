@@ -25,6 +25,8 @@ def install():
         def _generate_next_value_(name, *_):
             return name.lower()
 
+    # vLLM's enums get a copy of it, which umbp would take for a plugin's patch.
+    StrEnum._generate_next_value_.umbp_keeps_kv = True
     enum.StrEnum = StrEnum
     datetime.UTC = datetime.timezone.utc
     for name in ("Never", "NotRequired", "Required", "Self", "Unpack", "assert_never"):
