@@ -55,7 +55,7 @@ BACK_BOUND_S: Final = 180.0
 STEP_BOUND_S: Final = LOOKUP_TIMEOUT_MS / 1000 + 0.25
 """The documented limit, ``lookup_timeout_ms`` for a new request, plus time for vLLM's own work."""
 
-SPARE_BOUND_S: Final = 2.0
+STANDBY_BOUND_S: Final = 2.0
 """Opening a second client of MORI may pause an engine for this long, on top of a step's bound."""
 
 STALL_TRIES: Final = 3
@@ -150,7 +150,7 @@ class Result:
         longest_step_s: The longest scheduling step of any engine.
         back_s: Time from the end of the fault until every engine had restored a whole prompt; None
             if one never did.
-        spare_s: The longest pause for opening a second client of MORI.
+        standby_s: The longest pause for opening a second client of MORI.
         refused: Objects whose wrong bytes umbp has refused; None if the fault need not cause any.
     """
 
@@ -161,7 +161,7 @@ class Result:
     lost: int
     longest_step_s: float
     back_s: float | None
-    spare_s: float = 0.0
+    standby_s: float = 0.0
     refused: int | None = None
 
     @property
@@ -172,8 +172,8 @@ class Result:
             and not self.wrong
             and not self.lost
             and self.refused != 0
-            and self.longest_step_s <= STEP_BOUND_S + self.spare_s
-            and self.spare_s <= SPARE_BOUND_S
+            and self.longest_step_s <= STEP_BOUND_S + self.standby_s
+            and self.standby_s <= STANDBY_BOUND_S
             and self.back_s is not None
             and self.back_s <= BACK_BOUND_S
         )
@@ -181,14 +181,16 @@ class Result:
     def line(self) -> str:
         """Describes it in one line."""
         back = "never" if self.back_s is None else f"{self.back_s:.1f} s"
-        spare = f" and {self.spare_s * 1000:.0f} ms for a second client" if self.spare_s else ""
+        standby = (
+            f" and {self.standby_s * 1000:.0f} ms for a second client" if self.standby_s else ""
+        )
         refused = "" if self.refused is None else f", {self.refused} wrong objects refused"
         if self.refused == self.wrong == 0:
             refused += ", so the fault did not take effect"
         return (
             f"faults: {self.mode}, {self.fault}: {self.requests} requests, {self.wrong} wrong "
             f"outputs, {self.lost} lost, longest scheduling step {self.longest_step_s * 1000:.0f} "
-            f"ms (bound {STEP_BOUND_S * 1000:.0f} ms{spare}), hits back after {back}{refused}"
+            f"ms (bound {STEP_BOUND_S * 1000:.0f} ms{standby}), hits back after {back}{refused}"
         )
 
 
@@ -325,7 +327,7 @@ def _judge(
         lost=sum(one.tokens is None for one in served),
         longest_step_s=max(report.longest_step_s for report in reports),
         back_s=None if None in back_s else max(back_s),
-        spare_s=max(report.spare_s for report in reports),
+        standby_s=max(report.standby_s for report in reports),
     )
 
 
