@@ -133,13 +133,15 @@ class WriteAdvice:
             now = self.now
             hours = 24 * self._rated_daily_bytes / now.daily_bytes
             enough = format_size(int(now.daily_bytes / VOLUMES_A_DAY), round_up=True)
+            # One setting is enough to paste.
+            lift = write_setting(now.bytes_per_s, is_of_server=is_of_server)
+            lift = "set that option" if self.higher else lift
             yield (
                 f"The write budget costs hits on a volume below {enough}: without {WRITE_OPTION}, "
                 f"umbp writes at most {VOLUMES_A_DAY} times the volume's size a day. On a volume "
                 f"of {format_size(self._forecast.disk_bytes)}, that lasts {_figure(hours)} hours, "
                 f"and over a day, {self._then_saves(now._replace(hits=hits), 'saves about')}. All "
-                "other figures are those without the budget. To lift it, "
-                f"{write_setting(now.bytes_per_s, is_of_server=is_of_server)}."
+                "other figures are those without the budget. To lift it, {lift}."
             )
 
     def on_higher_limit(self, *, is_of_server: bool) -> Iterator[str]:
