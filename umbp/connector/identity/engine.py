@@ -90,7 +90,7 @@ def identify_worker(
     readable = {} if parallel.enable_elastic_ep else models
     weights = {name: read_weights(one, take_turns=take_turns) for name, one in readable.items()}
     built_length = None if worker is None else running.built_length(worker)
-    own = {
+    own: dict[str, Any] = {
         "platform": settings.hardware(),
         "settings": settings.settings(vllm_config, built_length),
         "environment": settings.variables(),

@@ -8,10 +8,9 @@ import functools
 import importlib.metadata
 import re
 import sys
-from collections.abc import Iterator
 from pathlib import Path
-from types import FunctionType, MethodType
-from typing import Any, Final
+from types import FunctionType, MethodType, ModuleType
+from typing import Any, Final, NamedTuple
 
 from umbp.connector.identity.attributes import Parts, hooks, with_replaced_methods
 from umbp.connector.vllm_compat.calls import keeps_kv, package_of
@@ -25,6 +24,7 @@ _RUNNER: Final = "vllm.v1.worker."
 _SEARCHED: Final = re.compile(
     r"vllm\.(model_executor|models|ir|kernels|_\w+_ops|lora\.(layers|ops)|v1\.(attention|worker))"
     r"(\..*)?(?<!\.registry)|torch(\._tensor|\.nn\.functional|\.nn\.modules\..*)?"
+    r"|transformers\.models\.\w+\.modeling_\w+"
 )
 """The modules that load a model, that run it, and that it computes with."""
 
@@ -33,34 +33,42 @@ _CALLABLES: Final = frozenset(
 )
 
 
+class _Search(NamedTuple):
+    """What a module or a class had. ``kept`` keeps the ids of its functions from being reused."""
+
+    ids: tuple[int, ...]
+    kept: list[object]
+    classes: list[type]
+    patches: dict[str, object]
+
+
+_searches: Final[dict[object, _Search]] = {}
+
+
 def patches(parts: Parts) -> dict[str, object]:
     """Returns the foreign hooks and functions, by where they are.
 
     They are in a model's parts, in their classes, or in vLLM and PyTorch.
     """
-    found = {
-        f"{path} ({at})" if at else path: one
-        for path, part, replaced in with_replaced_methods(parts)
-        for at, one in enumerate(
-            filter(
-                _is_foreign, hooks(part) + [one for one in replaced if not _is_method(one, part)]
-            )
-        )
-    }
+    found: dict[str, object] = {}
+    classes = _classes(parts)
     # The manifest has the source of the parts' classes, and so that of the functions beside them.
-    modules = {kind.__module__ for kind in _classes(parts)}
-    held = [
-        (path, name, one)
-        for path, part in parts.items()
-        for name, one in vars(part).items()
-        if type(one) in _CALLABLES and getattr(one, "__module__", None) not in modules
-    ]
-    functions = [*held, *_functions(_classes(parts))]
-    return found | {
-        f"{owner}.{name}": one
-        for owner, name, one in functions
-        if _is_added(one) and not _is_in_python(name, one)
-    }
+    modules = {kind.__module__ for kind in classes}
+    for path, part, replaced in with_replaced_methods(parts):
+        added = hooks(part) + [one for one in replaced if not _is_method(one, part)]
+        for at, one in enumerate(filter(_is_foreign, added)):
+            found[f"{path} ({at})" if at else path] = one
+        for name, one in vars(part).items():
+            if type(one) in _CALLABLES and _module_of(one) not in modules and _is_added(one):
+                found[f"{path}.{name}"] = one
+    for module in map(sys.modules.get, filter(_is_searched, list(sys.modules))):
+        if isinstance(module, ModuleType):
+            search = _search(module)
+            found |= search.patches
+            classes.update(search.classes)
+    for kind in classes:
+        found |= _search(kind).patches
+    return found
 
 
 def own_class(parts: Parts) -> str | None:
@@ -95,6 +103,10 @@ def _packages(code: Any) -> set[str | None]:
     return own if (inner := _inner(code)) is None else own | _packages(inner)
 
 
+def _module_of(function: object) -> object:
+    return getattr(function, "__globals__", {}).get("__name__")
+
+
 def _inner(code: Any) -> Any:
     if isinstance(code, property):
         return code.fget
@@ -105,31 +117,25 @@ def _classes(parts: Parts) -> set[type]:
     return {base for kind in set(map(type, parts.values())) for base in kind.__mro__}
 
 
-def _functions(classes: set[type]) -> Iterator[tuple[str, str, object]]:
-    """Yields owner, name and value of the functions that are not from their owner's module.
-
-    The owners are the modules of ``_SEARCHED``, their classes, and the libraries' ``classes``.
-    """
-    classes = {kind for kind in classes if _is_library(package_of(kind), True)}
-    for module in filter(_is_searched, list(sys.modules)):
-        members = getattr(sys.modules.get(module), "__dict__", {}).copy()
-        kinds = (one for one in members.values() if issubclass(type(one), type))
-        classes.update(kind for kind in kinds if kind.__module__ == module)
-        yield from _from_elsewhere(module, module, members)
-    for kind in classes:
-        owner = f"{kind.__module__}.{kind.__qualname__}"
-        yield from _from_elsewhere(owner, kind.__module__, vars(kind).copy())
-
-
-def _from_elsewhere(
-    owner: str, module: str, members: dict[str, Any]
-) -> list[tuple[str, str, object]]:
-    scope = getattr(sys.modules.get(module), "__dict__", None)
-    return [
-        (owner, name, one)
-        for name, one in members.items()
-        if type(one) in _CALLABLES and getattr(one, "__globals__", None) is not scope
-    ]
+def _search(owner: ModuleType | type) -> _Search:
+    """Searches a module or a class, unless it is as at the last search. vLLM has thousands."""
+    ids = tuple(map(id, vars(owner).values()))
+    if (last := _searches.get(owner)) and last.ids == ids and not last.patches:
+        return last
+    path = f"{owner.__module__}.{owner.__qualname__}" if isinstance(owner, type) else owner.__name__
+    members = vars(owner).copy()
+    functions = {name: one for name, one in members.items() if type(one) in _CALLABLES}
+    classes = [one for one in members.values() if issubclass(type(one), type)]
+    home = path.partition(".")[0]
+    imports = not (home == "vllm" and isinstance(owner, type))  # No class of vLLM does.
+    found = {
+        f"{path}.{name}": one
+        for name, one in functions.items()
+        if _is_foreign(one, trusts_installed=imports, home=home) and not _is_in_python(name, one)
+    }
+    own = [kind for kind in classes if kind.__module__ == path]
+    _searches[owner] = search = _Search(ids, [*functions.values()], own, found)
+    return search
 
 
 @functools.cache
@@ -157,19 +163,19 @@ def _is_added(code: Any) -> bool:
     return _is_foreign(code, trusts_installed=True)
 
 
-def _is_foreign(code: Any, *, trusts_installed: bool = False) -> bool:
-    is_known = all(_is_library(one, trusts_installed) for one in _packages(code))
+def _is_foreign(code: Any, *, trusts_installed: bool = False, home: str = "vllm") -> bool:
+    is_known = all(one == home or _is_library(one, trusts_installed) for one in _packages(code))
     return not (is_known or keeps_kv(code) or keeps_kv(_inner(code)))
 
 
 @functools.cache
 def _is_library(package: str | None, trusts_installed: bool) -> bool:
     """Returns whether a package is one of those that vLLM itself may use."""
-    if package in _LIBRARIES or package in sys.stdlib_module_names:
+    if package in _LIBRARIES or str(package).startswith("namedtuple_"):
         return True
     if package in _plugins() or package == "__main__":
         return False
-    module = sys.modules.get(str(package))  # Generated code has none, as that of a named tuple.
+    module = sys.modules.get(str(package))  # Generated code has none.
     if trusts_installed and (module is None or "-packages/" in repr(module)):
         return True
     statement = re.compile(rf"^\s*(import|from) {re.escape(str(package))}\b", re.MULTILINE)

@@ -115,6 +115,20 @@ def test_a_patch_of_vllm_or_pytorch_is_foreign(monkeypatch, owner, name, disguis
     assert doubt(model).endswith(f"{owner.__name__}.{name}")
 
 
+def test_a_programs_class_is_patched_only_by_another_package(monkeypatch):
+    assert doubt(Plugin()) is None
+    exec("def forward(self): pass", scope := {"__name__": "__main__"})
+    monkeypatch.setattr(Plugin, "forward_oot", scope["forward"])
+    assert doubt(Plugin()).endswith("Plugin.forward_oot")
+
+
+def test_an_installed_package_may_lend_vllm_functions_but_no_methods(monkeypatch):
+    monkeypatch.setattr(activation, "lent", pytest.approx, raising=False)
+    assert doubt(torch.nn.Linear(2, 2)) is None
+    monkeypatch.setattr(LlamaMLP, "forward", pytest.approx)
+    assert doubt(torch.nn.Linear(2, 2)).endswith("LlamaMLP.forward")
+
+
 def test_vllms_own_imports_are_no_patches():
     for name in ("layers.mamba.mamba_mixer2", "layers.quantization.fp8", "models.qwen3_next"):
         importlib.import_module(f"vllm.model_executor.{name}")
