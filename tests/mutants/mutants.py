@@ -3435,8 +3435,8 @@ MUTANTS: Final = (
     Mutant(
         "plugins: a patch of vLLM is not found",
         "umbp/connector/identity/foreign.py",
-        "[*held, *_functions(_classes(parts))]",
-        "held",
+        "found |= search.patches",
+        "pass",
         ("tests/unit/connector/identity/test_attributes.py",),
     ),
     Mutant(

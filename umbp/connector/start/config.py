@@ -128,9 +128,8 @@ class ConnectorOptions:
     )
     disk_adopt: bool = option(
         False,
-        help="Also restore KV from the disk for which an earlier umbp, such as 0.1, did not record "
-        "all weights and settings. Set this only if neither the weights nor the settings have "
-        "changed.",
+        help="Also restore KV of an earlier umbp from the disk, if umbp cannot prove it right. Set "
+        "this only under the condition that the engine's warning at its start names.",
     )
     socket_dir: str = option(
         "",
