@@ -4,6 +4,11 @@
 import pytest
 from vllm.v1.request import RequestStatus
 
+from umbp.sim.engine import SimEngine
+from umbp.sim.faults import FaultPlan, TransferFault
+from umbp.sim.models import EngineOptions, sim_model
+from umbp.sim.site import SimWorld
+
 pytestmark = pytest.mark.oldest
 
 PROMPT = list(range(100, 170))
@@ -59,3 +64,23 @@ def test_the_pieces_of_a_streaming_retry_keep_their_order(rig):
     rig.pool.release()
     rig.run()
     assert list(stream.all_token_ids) == [*PROMPT, rig.answer[0]]
+
+
+@pytest.mark.usefixtures("quiet_simulation")
+@pytest.mark.parametrize("fault", [TransferFault.SILENT, TransferFault.LEFT])
+def test_a_retry_waits_no_longer_than_the_timeout_of_that_load(fault):
+    engine = SimEngine(SimWorld(sim_model(EngineOptions(num_blocks=80))))
+    engine.add(PROMPT[:41], 1)
+    engine.drain()
+    engine.forget()
+    engine.world.faults.plan = FaultPlan(loads=[fault])
+    aborted = engine.add(PROMPT[:41], 1, request_id="job")
+    for _ in range(3):
+        engine.step()
+    engine.abort(aborted.request_id)
+    assert aborted.request_id in engine.scheduler.requests
+    retry = engine.add(range(300, 320), 2, request_id="job")
+    end_s = engine.world.clock.now() + 1.5 * engine.options.timeout_ms / 1000
+    while engine.world.clock.now() < end_s:
+        engine.step()
+    assert retry.received == 2

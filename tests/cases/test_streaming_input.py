@@ -23,6 +23,7 @@ from umbp.sim.text import text_of
 pytestmark = pytest.mark.oldest
 
 FIRST, SECOND = list(range(100, 140)), list(range(200, 240))
+NO_STORE = {"kv_transfer_params": {"max_offload_tokens": 0}}
 
 
 def hit(rig, tokens):
@@ -240,7 +241,9 @@ def test_a_hybrid_gives_right_tokens_to_each_piece_and_leaves_right_kv(
 @pytest.mark.parametrize("options", [{}, {"lazy_offload": True}], ids=str)
 def test_from_a_piece_with_other_parameters_on_no_kv_reaches_others(make_rig, params, options):
     rig = make_rig(blocks=24, **options)
-    stream = rig.add("stream", FIRST, resumable=True)
+    # The first answer stops early, so its own limit on stores lies beyond the later pieces.
+    stop = rig.serve("probe", FIRST, salt="probe", extra_args=NO_STORE)
+    stream = rig.add("stream", FIRST, outputs=99, resumable=True, stop_token_ids=stop)
     rig.run()
     rig.add("stream", SECOND, resumable=True, extra_args={"kv_transfer_params": params})
     rig.add("stream", range(300, 340), resumable=True)
