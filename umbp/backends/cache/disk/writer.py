@@ -214,7 +214,7 @@ class Writer:
                 has_work = self.backlog.has_work and not self.budget.is_spent
                 if is_closing and not (self.is_open and (has_work or self.writes.keys)):
                     return
-                round_s = ROUND_S if is_closing else self._next_round_s - time.monotonic()
+                round_s = ROUND_S if hurries else self._next_round_s - time.monotonic()
                 self._has_news.wait(min(pause_s, round_s))
 
     def _open(self) -> float:
