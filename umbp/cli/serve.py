@@ -109,7 +109,8 @@ def shared(
         typer.Option(
             parser=parse_rate,
             metavar="RATE",
-            help="Write at most this much to disk per second. Default: 1GiB/s.",
+            help="Write at most this much to disk per second. This lifts the write budget."
+            " Default: 1GiB/s, and a budget of three times the volume's size a day.",
         ),
     ] = None,
     use_hugepages: _HugePages = False,
