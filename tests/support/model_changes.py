@@ -31,6 +31,9 @@ def scale_first_norm(worker, rank):
         worker.get_model().model.layers[0].input_layernorm.weight.data.mul_(2)
 
 
+scale_first_norm.umbp_keeps_kv = True  # So that only a comparison shows the write.
+
+
 def write_adapter(_, folder, seed):
     import torch
     from safetensors.torch import save_file
