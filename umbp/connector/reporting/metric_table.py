@@ -329,8 +329,8 @@ METRICS: Final = (
     _counter(
         "disk_skipped_objects_total",
         "objects_not_written",
-        "Objects that umbp did not write to the disk, because the disk was too slow or full, or had "
-        "spent its write budget. An object also counts if the disk has lost it before host "
+        "Objects that umbp did not write to the disk, because the disk was too slow or full, or "
+        "had spent its write budget. An object also counts if the disk has lost it before host "
         "memory evicts it.",
     ),
     _counter(
