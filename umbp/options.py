@@ -331,7 +331,7 @@ def show_refused(value: Any) -> str:
     """Returns a number or a truth value, and else only the type: the value could be a secret."""
     if value is None or isinstance(value, int | float):
         return show_value(value)
-    kinds = {str: "unusable text", list: "a list", dict: "an object"}
+    kinds: dict[type, str] = {str: "unusable text", list: "a list", dict: "an object"}
     return kinds.get(type(value), f"of type {type(value).__name__}")
 
 

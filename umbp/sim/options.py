@@ -39,7 +39,7 @@ class Sibling:
         load_async: It loads between steps. Otherwise the model must have one KV cache group.
         load_percent: For how many requests it has KV.
         fail_percent: How many of its loads fail.
-        failure_policy: vLLM's ``kv_load_failure_policy``, which umbp cannot change here.
+        failure_policy: vLLM's ``kv_load_failure_policy``, before umbp changes it.
         load_policy: The option of ``MultiConnector``, since vLLM 0.36.
     """
 
@@ -91,7 +91,7 @@ class EngineOptions:
         chunk_tokens: vLLM's ``--long-prefill-token-threshold``. 0: none.
         max_loras: How many LoRA adapters a step may use. 0: the engine takes no adapters.
         match_unit: vLLM's ``--prefix-match-unit``, for ``ModelKind.HYBRID``. None: not set.
-        kv_role: vLLM's option. A ``kv_producer`` only stores, and a ``kv_consumer`` only loads.
+        kv_role: vLLM's option. A ``kv_consumer`` only loads.
         checkpoint_tokens: For ``ModelKind.HYBRID`` since vLLM 0.36. As on a GPU, a step can also
             keep a state from a multiple of this many of its tokens. 0: only its last state.
         aligned_tokens: With checkpoints, a prompt's chunks end at multiples of this, as for batch

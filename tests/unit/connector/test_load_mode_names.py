@@ -32,6 +32,7 @@ def logged(options, *, is_state=False):
     config = SimpleNamespace(
         parallel_config=ParallelConfig(distributed_executor_backend="mp"),
         device_config=DeviceConfig("cpu"),
+        kv_transfer_config=None,
         scheduler_config=SimpleNamespace(async_scheduling=False),
         **RUNNER,
     )
