@@ -149,7 +149,7 @@ def test_the_command_names_models_and_deletes_only_what_no_engine_uses(tmp_path,
         rig.write(prompt(0, 4, epoch=epochs.current()))
         rig.write(prompt(0, 16, epoch=epochs.advance()))
         assert "dp0-rank0: in use" in shown("--remove")
-        assert f"dp0-rank0 {model} 000102030405 2 16 256 KiB in use" in shown()
-    assert "4 64 KiB from before a reset" in shown()
+        assert f"dp0-rank0 {model} 000102030405 2 16 256 KiB unknown in use" in shown()
+    assert "4 64 KiB unknown from before a reset" in shown()
     assert "dp0-rank0: deleted" in shown("--remove")
     assert used_bytes(tmp_path) == 0
