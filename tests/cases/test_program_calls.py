@@ -192,7 +192,7 @@ def test_each_reset_of_an_update_ends_the_epoch(rig):
         rig.step()
     for _ in range(3):
         epoch = rig.side.core.epoch
-        rig.call(add_one)
+        add_one(rig.vllm_worker)
         reset_and_steps(rig)
         assert rig.side.core.epoch != epoch
 
