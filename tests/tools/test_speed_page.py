@@ -372,6 +372,12 @@ def disk_row(runs, contender):
     return row(*map(clock_cell, seeds), with_range(daily, ends=".1f") if any(daily) else "")
 
 
+def small_pool_row(runs, pool, contender):
+    seeds = seeds_of({k: one for k, one in runs.items() if k.load.pool == pool}, contender, 48)
+    daily = [one.get("written_gb_per_s", 0) * 86.4 for one in seeds]
+    return row(clock_cell(seeds), with_range(daily, ".0f") if any(daily) else "")
+
+
 def disk_ratios_row(runs, contender):
     loads = (32, "llama"), (32, "qwen3.5"), (32, "kimi-linear"), (24, "gemma3")
     pairs = ((seeds_of(runs, contender, *one), seeds_of(runs, "umbp", *one)) for one in loads)
@@ -398,11 +404,14 @@ def test_the_manual_has_every_run_of_the_clock_and_no_backend_loses(clock_runs):
 
 
 def test_the_manual_has_every_run_with_a_disk_and_no_disk_costs_turns():
-    runs = clock.read(ROOT / "benchmarks/results/hits_disk.json")
+    every = clock.read(ROOT / "benchmarks/results/hits_disk.json")
+    runs = {key: one for key, one in every.items() if key.load.pool == 2}
+    for pool, contender in {(one.load.pool, one.contender) for one in every.keys() - runs}:
+        expect(SPEED, small_pool_row(every, pool, str(contender)))
     for contender in {one.contender for one in runs}:
         is_drive = contender.disk is None or contender.disk.size == 29
         expect(SPEED, (disk_row if is_drive else disk_ratios_row)(runs, str(contender)))
-    assert min(one.ratio for one in clock.pairs(runs.values())) >= clock.LEAST_RATIO
+    assert min(one.ratio for one in clock.pairs(every.values())) >= clock.LEAST_RATIO
 
 
 def test_the_readme_begins_with_the_capacity_under_load_and_calls_it_a_simulation(clock_runs):
