@@ -115,7 +115,7 @@ def test_it_refuses_what_cannot_work_and_says_when_the_master_ends(
     refusals = {
         str(master.address): f"address {master.address} is in use; choose another by --address",
         f"0.0.0.0:{free_port()}": "add --trust-network if you trust everyone",
-        "nowhere": "--address is 'nowhere', expected HOST:PORT",
+        "nowhere": "--address is unusable, expected HOST:PORT",
     }
     for process, words in [(serve(address), words) for address, words in refusals.items()]:
         _, message = process.communicate(timeout=PATIENCE_S)

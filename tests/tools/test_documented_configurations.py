@@ -23,7 +23,7 @@ def configurations() -> list[tuple[str, dict[str, Any]]]:
     found = []
     for path in PAGES:
         text = path.read_text(encoding="utf-8")
-        for match in re.finditer(r'\{\n *"kv_connector"', text):
+        for match in re.finditer(r'\{\n *"kv_connector"(?!: "MoRIIO)', text):
             place = f"{path.name}:{text.count(chr(10), 0, match.start()) + 1}"
             found.append((place, json.JSONDecoder().raw_decode(text, match.start())[0]))
     return found

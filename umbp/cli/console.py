@@ -36,7 +36,7 @@ class RunFailed(Exception):
 
 def say(*lines: str, file: TextIO | None = None) -> None:
     """Prints each argument as one line, or else an empty line."""
-    print(*map(as_text, lines), sep="\n", file=file)
+    print(*map(as_text, lines), sep="\n", file=file, flush=True)
 
 
 def print_json(value: object) -> None:

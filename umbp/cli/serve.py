@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
 
-from umbp.cli.console import progress_line
+from umbp.cli.console import progress_line, say
 from umbp.cli.foreground import run_in_foreground, stop_on_signals
 from umbp.errors import BackendUnavailable, ConfigError, UmbpError
 from umbp.options import format_size, parse_options, parse_size
@@ -154,7 +154,7 @@ def shared(
             with progress_line(sys.stdout) as show:
                 server.allocate(lambda work: show(f"the server {work}"))
             what = f"process {os.getpid()} serves {server.summary} at {parsed}"
-            print(f"{what}; Ctrl-C ends it", flush=True)
+            say(f"{what}; Ctrl-C ends it")
             status = 1 if server.run() else 0
         return status
 
@@ -196,7 +196,7 @@ def _require_possible(
                 (limits.NO_ROOM, "give `umbp serve shared` a small pool and --disk-path")
             )
         for danger in dangers:
-            print(f"warning: {'; '.join(danger)}", file=sys.stderr)
+            say(f"warning: {'; '.join(danger)}", file=sys.stderr)
     if os.path.lexists(address.path.parent):
         address.check_private()
 
@@ -208,7 +208,7 @@ def _status_of(run: Callable[[], int], lasting: tuple[type[UmbpError], ...] = ()
     except lasting:
         raise
     except UmbpError as error:
-        print(f"umbp serve: {' '.join(str(error).split())}", file=sys.stderr)
+        say(f"umbp serve: {' '.join(str(error).split())}", file=sys.stderr)
         return 1
 
 
@@ -298,7 +298,7 @@ def _run_server(settings: "ServerSettings", log_path: Path | None, startup_timeo
         # The server must go on. The next engine that starts tries again, and logs a failure.
         with contextlib.suppress(BackendUnavailable, OSError):
             if count := release_dead_clients(settings.address):
-                print(f"freed the memory of workers that have died: {count}", flush=True)
+                say(f"freed the memory of workers that have died: {count}")
 
     with process.claimed(settings.address, time.monotonic()):
         with _naming_flags():

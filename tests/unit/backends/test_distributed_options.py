@@ -52,7 +52,7 @@ def test_it_is_a_backend_whose_lookups_are_the_master_s() -> None:
 @pytest.mark.parametrize(
     ("raw", "words"),
     [
-        ({"master_address": "10.0.0.1"}, "option master_address is '10.0.0.1', expected HOST:PORT"),
+        ({"master_address": "10.0.0.1"}, "option master_address is unusable, expected HOST:PORT"),
         ({"trust_network": False}, "option trust_network is false, but MORI opens a port on every"),
         ({"peer_service_port": 0}, "option peer_service_port is 0, expected from 1 to 65535"),
         ({"peer_service_port": 65536}, "option peer_service_port is 65536"),

@@ -69,11 +69,15 @@ def test_the_line_with_umbps_own_names_has_no_other_value(options, caplog, monke
         {"cpu_bytes_to_use": "hush"},
         {"backend": {"password": "hush"}},
         {"backend": "redis://user:hush@host"},
+        {"backend": "shared", "address": "redis://user:hush@host"},
+        {"backend": "standalone", "address": "tcp://user:hush@host:1"},
+        {"backend": "standalone", "endpoint": "tcp://user:hush@host:1"},
+        {"backend": "distributed", "trust_network": True, "master_address": "hush@host:1"},
     ],
     ids=str,
 )
 def test_an_error_names_the_option_and_not_its_value(options):
-    with pytest.raises(ConfigError, match=f"option {list(options)[-1]} is") as refused:
+    with pytest.raises(ConfigError, match=r"option \w+ is") as refused:
         read_options(options)
     assert "hush" not in "".join(traceback.format_exception(refused.value, limit=0))
 

@@ -37,7 +37,7 @@ def parse_address(text: str, name: str = "option address") -> Address:
     path = text.removeprefix(SCHEME)
     if not text.startswith(f"{SCHEME}/") or text.endswith("/"):
         raise ConfigError(
-            f"{name} is {text!r}, expected unix:///absolute/path/of/a/socket: the server serves "
+            f"{name} is unusable, expected unix:///absolute/path/of/a/socket: the server serves "
             "its own host, over a Unix socket"
         )
     return _checked(Path(os.path.abspath(path)), f"{name} is {text!r}", "choose a shorter one")

@@ -54,7 +54,7 @@ def test_no_address_is_the_user_s_default() -> None:
 def test_other_addresses_are_refused_in_one_line(text: str, words: str) -> None:
     with pytest.raises(ConfigError, match=words) as raised:
         parse_address(text)
-    assert f"option address is {text!r}" in str(raised.value)
+    assert "option address is" in str(raised.value)
 
 
 @pytest.mark.parametrize(

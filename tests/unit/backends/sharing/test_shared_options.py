@@ -101,7 +101,7 @@ def test_the_command_takes_its_memory_at_once_and_outlives_its_engines(host):
         (["--capacity-bytes=0"], "--capacity-bytes is 0"),
         (["--capacity-bytes=1024TiB"], "in all; set it to at most"),
         (["--disk-path=/kv"], "--disk-path is '/kv' and needs --disk-capacity-bytes"),
-        (["--address=pool"], "--address is 'pool', expected unix:///"),
+        (["--address=pool"], "--address is unusable, expected unix:///"),
         (["--disk-write-bytes-per-s=0GiB/s"], "--disk-write-bytes-per-s is 0, expected at least 1"),
         (["--capacity-bytes=4GiB/s"], "Invalid value for '--capacity-bytes'"),
     ],

@@ -104,10 +104,10 @@ def parse_master_address(text: str, what: str = "option master_address") -> Mast
     bare = host.removeprefix("[").removesuffix("]")
     is_bracketed = host.startswith("[") and host.endswith("]")
     is_number = port.isascii() and port.isdecimal() and 1 <= int(port) <= PORT_MAX
-    is_one_host = bool(bare) and not set(bare) & set("/[] \t\n") and (":" in bare) == is_bracketed
+    is_one_host = bool(bare) and not set(bare) & set("@/[] \t\n") and (":" in bare) == is_bracketed
     if not (colon and is_number and is_one_host):
         raise ConfigError(
-            f"{what} is {text!r}, expected HOST:PORT with a port from 1 to {PORT_MAX}, such as "
+            f"{what} is unusable, expected HOST:PORT with a port from 1 to {PORT_MAX}, such as "
             "10.0.0.1:15557"
         )
     return MasterAddress(bare, int(port))

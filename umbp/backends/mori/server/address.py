@@ -83,7 +83,7 @@ def parse_address(text: str) -> ServerAddress:
     path = Path(text.removeprefix(SCHEME))
     if not (text.startswith(SCHEME) and path.is_absolute() and os.path.abspath(path).strip("/")):
         raise ConfigError(
-            f"option address is {text!r}, expected unix:///absolute/path: a standalone "
+            "option address is unusable, expected unix:///absolute/path: a standalone "
             "server serves its own host, over a Unix socket"
         )
     address = ServerAddress(Path(os.path.abspath(path)))
