@@ -2,7 +2,6 @@
 """``umbp size``: finds out which pool size real traffic needs."""
 
 import contextlib
-import json
 import re
 import sys
 import traceback
@@ -13,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import attrs
 import typer
 
-from umbp.cli.console import progress_line
+from umbp.cli.console import print_json, progress_line, say
 from umbp.cli.numbers import number_flag, prefill_speed
 from umbp.errors import ConfigError
 from umbp.options import format_size
@@ -244,7 +243,7 @@ def size(
         report = SizeReport(forecast, question)
     _warn(log.notes.lines()[shown:])
     if as_json:
-        print(json.dumps(report.as_json(), indent=2))
+        print_json(report.as_json())
     else:
         report.print()
     return 0
@@ -252,7 +251,7 @@ def size(
 
 def _warn(lines: Sequence[str]) -> int:
     for line in lines:
-        print(f"warning: {line}", file=sys.stderr)
+        say(f"warning: {line}", file=sys.stderr)
     return len(lines)
 
 

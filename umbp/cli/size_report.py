@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import attrs
 
 from umbp.backends.host.amd_driver import LIFT_LIMIT
-from umbp.cli.console import open_console, print_rows
+from umbp.cli.console import open_console, print_rows, say
 from umbp.cli.size_disk import WRITE_OPTION, DiskRates, doubt_about_time, matters, note_about_time
 from umbp.cli.size_plan import DriverLimit
 from umbp.cli.size_writes import WORTH_HAVING, WriteAdvice, shared_write_limit, write_setting
@@ -448,28 +448,28 @@ class SizeReport:
     def print(self) -> None:
         forecast, console = self._forecast, open_console(sys.stdout)
         blocks = f", in blocks of {self._model_block:,} tokens" if self._model_block else ""
-        print(f"{len(self._log.requests):,} requests with {self._prompt_tokens:,} prompt tokens")
-        print(f"{self._deployment.kv}{blocks}")
+        say(f"{len(self._log.requests):,} requests with {self._prompt_tokens:,} prompt tokens")
+        say(f"{self._deployment.kv}{blocks}")
         if self._routings:
-            print(
+            say(
                 f"{self._deployment.engines:,} engines, by {self._question.engines_from}; "
                 f"{_ROUTED[forecast.routing]}; sizes are{self._each}"
             )
         assumed = ", the default; for another, give the engine's options as --config"
-        print(f"backend {self._question.backend}{assumed * (not self._question.names_backend)}")
+        say(f"backend {self._question.backend}{assumed * (not self._question.names_backend)}")
         if forecast.disk_bytes:
             which = "the" if self._is_shared else "each"
-            print(f"a disk of {format_size(forecast.disk_bytes)} behind {which} pool")
-        print()
+            say(f"a disk of {format_size(forecast.disk_bytes)} behind {which} pool")
+        say()
         sizes = sorted({0, self._deployment.pool_bytes, *filter(None, self._pools)})
         pools = {size: forecast.hits(size) for size in (*sizes, None)}
         self._print_sizes(console, "pool", pools, has_disk=forecast.disk_bytes > 0)
         if self._disks:
-            print(f"\nEach disk is behind a pool of {format_size(self._disk_pool)}.\n")
+            say("", f"Each disk is behind a pool of {format_size(self._disk_pool)}.", "")
             self._print_sizes(console, "disk", self._disks, has_disk=False)
         if self._routings:
             disks = " and disks. Backend distributed has no disk" * (forecast.disk_bytes > 0)
-            print(f"\nPrompt tokens on the GPU or restored, with equal host memory{disks}.\n")
+            say("", f"Prompt tokens on the GPU or restored, with equal host memory{disks}.", "")
             cells = [
                 [_name(size), *(self._share(one[size].found) for one in self._routings.values())]
                 for size in self._routings[STICKY]
@@ -477,7 +477,7 @@ class SizeReport:
             print_rows(
                 console, ["pool", *map(_TITLES.__getitem__, self._routings)], cells, numbers=True
             )
-        print("", *self._advice, sep="\n")
+        say("", *self._advice)
 
     def _print_sizes(
         self,
