@@ -211,7 +211,7 @@ def test_case_1_7_loads_with_two_steps_in_flight_read_what_was_stored(
         written.popleft()
     rig.check_at_rest()
     assert rig.pool.stores
-    assert bool(rig.pool.loads) == (role == "kv_both")
+    assert rig.pool.loads
 
 
 def test_case_1_9_slow_stores_do_not_make_the_engine_preempt_in_circles(

@@ -24,6 +24,7 @@ pytestmark = pytest.mark.oldest
 
 # An engine that could load within a step.
 IN_STEP = SimpleNamespace(
+    kv_transfer_config=None,
     scheduler_config=SimpleNamespace(async_scheduling=False),
     parallel_config=SimpleNamespace(pipeline_parallel_size=1),
     **RUNNER,

@@ -64,7 +64,7 @@ def test_the_draws_have_each_flag_family_backend_and_kind_of_client(setups):
 def test_the_disks_range_from_starved_to_fast_and_from_small_to_large(setups):
     dense = [one for one in setups if one.family == "llama"]
     sizes = [one.disk.size / one.pool for one in dense]
-    writes, reads = zip(*(attrs.astuple(one.disk)[1:] for one in dense), strict=True)
+    writes, reads = zip(*(attrs.astuple(one.disk)[1:3] for one in dense), strict=True)
     assert min(sizes) < 1 < 8 < max(sizes)
     assert min(writes) < 0.1 < 5 < max(writes)
     assert min(reads) < 1 < 20 < max(reads)

@@ -22,6 +22,7 @@ NO_PATCHES = {
     "compat/lookups.py": "__init__",
     "connector/identity/tensor_use.py": "_getframe",
     "options.py": "maxother maxstring",
+    "utils/text.py": "args exc_text msg",
     # umbp's logger, and plain data of vLLM's classes that umbp has made or copied for itself.
     "connector/identity/settings.py": "max_model_len",
     "connector/plugin.py": "filename propagate kv_transfer_config",

@@ -91,7 +91,7 @@ class BounceRings:
         thread_count: int,
         host_memory: Callable[[int], Any],
         *,
-        has_checksums: bool,
+        has_checksums: bool = False,
     ) -> None:
         first = memory.regions[0]
         device = first.tensor.device

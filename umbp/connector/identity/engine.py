@@ -28,6 +28,7 @@ from umbp.connector.identity.weights import Weights, read_weights
 from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.vllm_compat import nodes, running
 from umbp.connector.vllm_compat.calls import starts_in_program
+from umbp.connector.vllm_compat.engine import lists_auxiliary_objects
 from umbp.connector.vllm_compat.release import installed_has
 from umbp.keys import KeySpace
 
@@ -162,8 +163,7 @@ def _caveats(
             problem,
         )
     # vLLM lists an object of routed experts for each block of a hit, and each start has its own.
-    outputs = getattr(vllm_config, "aux_output_config", None)
-    lists_objects = getattr(outputs, "object_key_prefix", None) and getattr(outputs, "enabled", 0)
+    lists_objects = lists_auxiliary_objects(vllm_config)
     return fields | ({"alone": secrets.token_hex(16)} if is_unknown or lists_objects else {})
 
 

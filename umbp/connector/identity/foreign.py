@@ -33,7 +33,7 @@ _CALLABLES: Final = frozenset(
 )
 
 
-class _Search(NamedTuple):
+class _Members(NamedTuple):
     """What a module or a class had. ``kept`` keeps the ids of its functions from being reused."""
 
     ids: tuple[int, ...]
@@ -42,7 +42,7 @@ class _Search(NamedTuple):
     patches: dict[str, object]
 
 
-_searches: Final[dict[object, _Search]] = {}
+_searches: Final[dict[object, _Members]] = {}
 
 
 def patches(parts: Parts) -> dict[str, object]:
@@ -117,7 +117,7 @@ def _classes(parts: Parts) -> set[type]:
     return {base for kind in set(map(type, parts.values())) for base in kind.__mro__}
 
 
-def _search(owner: ModuleType | type) -> _Search:
+def _search(owner: ModuleType | type) -> _Members:
     """Searches a module or a class, unless it is as at the last search. vLLM has thousands."""
     ids = tuple(map(id, vars(owner).values()))
     if (last := _searches.get(owner)) and last.ids == ids and not last.patches:
@@ -134,7 +134,7 @@ def _search(owner: ModuleType | type) -> _Search:
         if _is_foreign(one, trusts_installed=imports, home=home) and not _is_in_python(name, one)
     }
     own = [kind for kind in classes if kind.__module__ == path]
-    _searches[owner] = search = _Search(ids, [*functions.values()], own, found)
+    _searches[owner] = search = _Members(ids, [*functions.values()], own, found)
     return search
 
 

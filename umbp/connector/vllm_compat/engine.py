@@ -197,6 +197,12 @@ def has_auxiliary_outputs(vllm_config: Any) -> bool:
     return auxiliary is not None and bool(auxiliary.enabled)
 
 
+def lists_auxiliary_objects(vllm_config: Any) -> bool:
+    """Returns whether vLLM delivers these outputs as names of objects, and not inline."""
+    auxiliary = vllm_config.aux_output_config if has_auxiliary_outputs(vllm_config) else None
+    return bool(getattr(auxiliary, "object_key_prefix", None))
+
+
 def announces_end_of_forward(vllm_config: Any) -> bool:
     """Returns whether the model runner calls ``finish_forward`` before a drafter starts."""
     return bool(getattr(vllm_config, "use_v2_model_runner", True))
