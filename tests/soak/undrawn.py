@@ -34,12 +34,17 @@ OPTIONS: Final = (
         action="kill_server",
     ),
     Undrawn(
-        "auto_start read_lease_ms device_staging",
+        "auto_start read_lease_ms",
         "Only real engines and a real server of MORI show them.",
         tests="""
         e2e/test_engine_standalone.py::test_what_one_engine_stores_another_restores
         e2e/test_engine_standalone.py::test_a_hybrid_model_s_state_is_shared_too
         """,
+    ),
+    Undrawn(
+        "device_staging",
+        "It only changes how MORI's own pool gets the bytes.",
+        tests="embedded/test_embedded_staging.py::test_it_keeps_the_rules_of_a_backend",
     ),
     Undrawn(
         "high_watermark low_watermark page_size_bytes put_retries",
@@ -118,6 +123,16 @@ SETTINGS: Final = (
         only_in="vllm_compat/engine.py",
     ),
     Undrawn(
+        "object_key_prefix",
+        "It only gives the engine a random namespace.",
+        only_in="vllm_compat/engine.py",
+    ),
+    Undrawn(
+        "get_multimodal_config mm_hasher_algorithm ec_transfer_config",
+        "Only the front end reads them, and the simulator has none.",
+        only_in="vllm_compat/media_names.py",
+    ),
+    Undrawn(
         "prefill_context_parallel_size",
         "umbp reads it only as it reads decode_context_parallel_size, which a trait draws.",
         only_in="identity vllm_compat/groups.py vllm_compat/heads.py",
@@ -188,7 +203,7 @@ SETTINGS: Final = (
         """
         kv_offloading_size kv_offloading_backend
         shutdown_timeout VLLM_WORKER_SHUTDOWN_TIMEOUT_SECONDS
-        VLLM_USE_RUST_FRONTEND VLLM_DISABLE_REQUEST_ID_RANDOMIZATION
+        VLLM_USE_RUST_FRONTEND
         """,
         "They only lead to advice in the log.",
         only_in="plugin.py advice.py vllm_compat/engine.py",

@@ -141,7 +141,7 @@ class WriteAdvice:
                 f"umbp writes at most {VOLUMES_A_DAY} times the volume's size a day. On a volume "
                 f"of {format_size(self._forecast.disk_bytes)}, that lasts {_figure(hours)} hours, "
                 f"and over a day, {self._then_saves(now._replace(hits=hits), 'saves about')}. All "
-                "other figures are those without the budget. To lift it, {lift}."
+                f"other figures are those without the budget. To lift it, {lift}."
             )
 
     def on_higher_limit(self, *, is_of_server: bool) -> Iterator[str]:
