@@ -3444,7 +3444,9 @@ MUTANTS: Final = (
         "umbp/connector/identity/engine.py",
         "foreign.patches(parts) if models else {}",
         "{}",
-        ("tests/e2e/test_engine_plugins.py",),
+        (
+            "tests/e2e/test_engine_plugins.py::test_a_plugin_shares_no_kv_with_an_ordinary_engine[after_the_load-hook]",
+        ),
     ),
     Mutant(
         "identity: unknown weights get a lasting name",

@@ -18,7 +18,7 @@ _BUFFER_BYTES_MIN: Final = 16 << 20
 
 def undumped_program(command: Sequence[str]) -> list[str]:
     """Returns a command that becomes another, whose core dump has registers but no memory."""
-    return ["/bin/sh", "-c", 'echo 0 > /proc/self/coredump_filter; exec "$@"', "sh", *command]
+    return ["/bin/sh", "-c", 'printf 0 >/proc/self/coredump_filter; exec "$@"', "sh", *command]
 
 
 @contextlib.contextmanager

@@ -64,8 +64,14 @@ def test_an_engine_keeps_its_namespace(model, monkeypatch):
         monkeypatch.delenv(name)
     monkeypatch.setenv("VLLM_FLOAT32_MATMUL_PRECISION", "high")
     monkeypatch.setattr(settings, "hardware", dict)
-    found = [identify(one).keyspace.namespace.hex()[:12] for one in configs]
-    assert found == NAMESPACES[release_text()]
+
+    def namespaces():
+        return [identify(one).keyspace.namespace.hex()[:12] for one in configs]
+
+    # On vLLM 0.31, old KV may be wrong. Only that field moves the engine, so disk_adopt finds it.
+    assert (namespaces() == NAMESPACES[release_text()]) == (release_text() != "0.31")
+    monkeypatch.setattr("umbp.connector.identity.engine._had_wrong_kv", lambda *_: False)
+    assert namespaces() == NAMESPACES[release_text()]
 
 
 @pytest.mark.parametrize(
