@@ -64,7 +64,7 @@ def _cached_blocks(ours: VllmScheduler, request_id: str, _: int) -> int | None:
 
 
 def _has_failed(vllm: Any, request: Any) -> bool:
-    """Beside a second connector, the policy is not umbp's."""
+    """Beside a second connector, the load may be that of the other."""
     is_alone = isinstance(vllm.connector, connector.UMBPConnector)
     return is_alone and request.request_id in vllm.failed_recving_kv_req_ids
 
@@ -79,6 +79,9 @@ PROBES: Final = {
     # By the purposes in ``HOOKS``.
     "recompute a failed load, and not fail its request": Probe(
         Scheduler, "_update_waiting_for_remote_kv", changes=_has_failed
+    ),
+    "read and set the configuration around a MultiConnector": Probe(
+        connector, "engine_config", lambda found, given: found is not given
     ),
     "reach the scheduler that binds the connector": Probe(VllmScheduler, "__init__"),
     "keep the admission window working under a limit on loads": Probe(

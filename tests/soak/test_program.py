@@ -140,7 +140,10 @@ def test_every_patch_of_the_scheduler_is_counted():
     around_the_scheduler |= {"idle_steps.py", "lora.py", "pauses.py", "host_engines.py"}
     in_workers = {"calls.py", "first_token.py", "running.py", "triton_rows.py"}
     in_front_ends = {"media_names.py", "prompt_ids.py"}
-    assert files <= around_the_scheduler | in_workers | in_front_ends, "add a Probe"
+    # The simulator's second connector only loads. tests/e2e/test_moriio.py has one that sends.
+    beside_senders = {"other_connectors.py"}
+    without_probes = around_the_scheduler | in_workers | in_front_ends | beside_senders
+    assert files <= without_probes, "add a Probe"
 
 
 def test_the_summary_names_the_pairs_that_no_scenario_has_met(soak):
