@@ -19,6 +19,16 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_simulation")]
 compares = pytest.mark.skipif(vllm_is_before(0, 35), reason="the measures model the queue of 0.35")
 
 
+def test_a_limit_on_stores_ends_at_a_whole_attention_block():
+    scenario = Scenario(
+        options=EngineOptions(kind=ModelKind.HYBRID),
+        features="some_unstored",
+        seed=942711000496,
+        actions="add:110711 chat:684009",
+    )
+    check(scenario)
+
+
 def test_no_block_is_copied_before_it_is_filled():
     scenario = Scenario(
         options=EngineOptions(kind=ModelKind.HYBRID),

@@ -90,6 +90,9 @@ class NothingLost(Watcher):
         stores_answers = self.engine.options.save_decode_cache and not has_left
         count = len(hashes if stores_answers else self._prompt_hashes(request))
         if (limit := store_limit(source)) is not None:
+            # rare-cases.md: a state inside an attention block is stored with that whole block.
+            cut = (x.block_tokens for x in self._rules.groups if x.is_fine and not x.is_state)
+            limit -= limit % max(cut, default=1)
             count = min(count, limit // self._rules.hash_tokens)
         return hashes[count:]
 
