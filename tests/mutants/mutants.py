@@ -373,6 +373,13 @@ MUTANTS: Final = (
         ("tests/cases/test_other_connectors.py::test_a_producer_restores",),
     ),
     Mutant(
+        "soak: a hit is promised up to a limit inside an attention block",
+        "tests/soak/promised_hits.py",
+        "limit -= limit % max(cut, default=1)",
+        "pass",
+        _pasted("a_limit_on_stores_ends_at_a_whole_attention_block"),
+    ),
+    Mutant(
         "soak: an engine that only stores is expected to restore",
         "tests/soak/harm_bounds.py",
         " == 100 and options.enable_lookup",
