@@ -380,6 +380,13 @@ MUTANTS: Final = (
         _pasted("a_limit_on_stores_ends_at_a_whole_attention_block"),
     ),
     Mutant(
+        "a limited hit on the GPU takes the request for shorter than it is",
+        "umbp/connector/vllm_compat/scheduler.py",
+        'if hasattr(request, "prefix_cache_hit_limit"):',
+        "if False:",
+        _pasted("a_hit_before_a_pruned_video_needs_no_window_of_the_drafter"),
+    ),
+    Mutant(
         "soak: an engine that only stores is expected to restore",
         "tests/soak/harm_bounds.py",
         " == 100 and options.enable_lookup",

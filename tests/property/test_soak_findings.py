@@ -29,6 +29,18 @@ def test_a_limit_on_stores_ends_at_a_whole_attention_block():
     check(scenario)
 
 
+@pytest.mark.skipif(vllm_is_before(0, 35), reason="a drafter has its own window since 0.35")
+def test_a_hit_before_a_pruned_video_needs_no_window_of_the_drafter():
+    scenario = Scenario(
+        options=EngineOptions(
+            kind=ModelKind.WINDOW, num_blocks=54, has_draft_window=True, prunes_videos=True
+        ),
+        seed=618571000066,
+        actions="add:1027777 add:973212 add:447896 add:340426",
+    )
+    check(scenario)
+
+
 def test_no_block_is_copied_before_it_is_filled():
     scenario = Scenario(
         options=EngineOptions(kind=ModelKind.HYBRID),

@@ -274,6 +274,8 @@ HOOKS: Final = (
          ask=_ASK_POSITIONS),
     Hook(_REQUEST, _LIMIT_HITS, _REUSABLE, Stake.TOKENS,
          writes="_all_token_ids", where=_IN_SCHEDULER, ask=_ASK_POSITIONS),
+    Hook(_REQUEST, _LIMIT_HITS, _REUSABLE, Stake.TOKENS, writes="prefix_cache_hit_limit",
+         calls="get_max_cache_hit_length", since=(0, 34), where=_IN_SCHEDULER, ask=_ASK_POSITIONS),
     # ---------------------------------------------------------------- beside another connector
     Hook(_SCHEDULER, "survive the abort of a loading request that another connector keeps, too",
          _BESIDE, Stake.HANGS, replaces="_free_request _connector_finished _free_blocks",

@@ -415,9 +415,12 @@ def _shortened(request: Any, hit_tokens: int) -> Any:
     """Returns a request for a search whose hit has at most ``hit_tokens``."""
     if hit_tokens >= request.num_tokens - 1:
         return request
-    # vLLM leaves out the last token. Only some releases take a limit as an argument.
     short = copy.copy(request)
-    short._all_token_ids = range(hit_tokens + 1)
+    if hasattr(request, "prefix_cache_hit_limit"):
+        # These releases ask for the true length, because a drafter reads only the last window.
+        short.prefix_cache_hit_limit = request.get_max_cache_hit_length(hit_tokens)
+    else:
+        short._all_token_ids = range(hit_tokens + 1)  # vLLM leaves out the last token.
     return short
 
 
