@@ -354,8 +354,8 @@ MUTANTS: Final = (
     Mutant(
         "a client's text acts on the log",
         "umbp/utils/text.py",
-        "as_text(line), ()",
-        "line, ()",
+        "record.args = text, ()",
+        "record.args = line, ()",
         ("tests/unit/test_text.py",),
     ),
     Mutant(

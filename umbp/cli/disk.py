@@ -66,7 +66,7 @@ def disk(
             problems.append(f"{folder.path}: {error.strerror}")
             lines = problems[-1:] if len(folders) > 1 else []
         for line in lines:
-            console.print(line, markup=False, soft_wrap=True)
+            console.print(line, soft_wrap=True)
     if len(problems) == len(folders):
         raise ConfigError(f"{problems[0]}; run this command as the engine's user")
 

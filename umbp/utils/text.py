@@ -47,8 +47,8 @@ def _flatten(record: logging.LogRecord) -> None:
             _cut(one, _VALUE_CHARACTERS) if isinstance(one, str) else one for one in record.args
         )
         line = record.getMessage()
-    if as_text(line) != line:
-        record.msg, record.args = as_text(line), ()
+    if (text := as_text(line)) != line:
+        record.msg, record.args = text, ()
     if record.exc_info and record.exc_info[1] is not None:
         # Frames are indented. The other parts have the exceptions' messages.
         parts = traceback.format_exception(record.exc_info[1])

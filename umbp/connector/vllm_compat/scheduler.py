@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol, TypeAlias
 from umbp.connector.advice import Launch, log_advice
 from umbp.connector.vllm_compat.batch import VllmBatch
 from umbp.connector.vllm_compat.engine import has_failed_load, heeds_connectors
-from umbp.connector.vllm_compat.listed import listed_connectors
+from umbp.connector.vllm_compat.listed import has_other_connector
 from umbp.connector.vllm_compat.local_hits import LocalHits
 from umbp.connector.vllm_compat.patching import (
     calling_object,
@@ -163,11 +163,10 @@ class ForeignScheduler(_AnyScheduler):
         on that KV, and a store would spread it.
         """
         scheduler = calling_owner("update_from_output")
-        engine_config = getattr(scheduler, "vllm_config", vllm_config)
         launch = Launch(
             has_foreign_scheduler=True,
             has_fault_tolerance=vllm_config.parallel_config.enable_fault_tolerance,
-            has_other_connector=len(listed_connectors(engine_config.kv_transfer_config)) > 1,
+            has_other_connector=has_other_connector(vllm_config),
         )
         if calling_executor() is not None:
             log_advice(launch)
