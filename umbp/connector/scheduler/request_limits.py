@@ -39,8 +39,8 @@ def warn_of_unreadable(request: Request) -> None:
     for name in (_LOAD, *_STORE) if params else ():
         if (value := params.get(name)) is not None and _tokens(value) is None:
             logger.warning(
-                "%s in the kv_transfer_params of request %s is no number of tokens, so umbp %s; "
-                "set it to a whole number, 0 or more",
+                "%s in the kv_transfer_params of request %s is not a number of tokens, so umbp "
+                "%s; set it to a whole number, 0 or more",
                 name,
                 request.request_id,
                 "ignores it" if name == _LOAD else "stores nothing of the request",

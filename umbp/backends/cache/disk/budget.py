@@ -81,8 +81,8 @@ class _Ledger:
     def present_age_s(self) -> float:
         """Returns the age for a process that has not seen the last change.
 
-        The wall clock can jump, and the monotonic one starts anew at each boot, and on each host.
-        So the lesser of their two steps counts.
+        The wall clock can jump. The monotonic clock restarts at each boot, and differs between
+        hosts. So the clock that has advanced less counts.
         """
         up_s = time.monotonic()
         if up_s >= self.monotonic_s:
