@@ -33,7 +33,7 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT / "tests" / "mutants"))
 
 from mutants import MUTANTS, Mutant  # noqa: E402
-from mutate import copy_project, stale  # noqa: E402
+from mutate import copy_project, files_of, stale  # noqa: E402
 
 PROFILES: Final = ("dev", "ci", "long", "nightly")
 SOAK_SCENARIOS: Final = {"dev": 24, "ci": 24, "long": 480, "nightly": 24_000}
@@ -117,7 +117,8 @@ def _prove(pool: concurrent.futures.Executor, chosen: list[Mutant], profile: str
 
 
 def _choose(texts: Sequence[str]) -> list[Mutant]:
-    return [one for one in MUTANTS if any(text in one.name or text in one.file for text in texts)]
+    named = ((one, " ".join([one.name, *files_of(ROOT, one)])) for one in MUTANTS)
+    return [one for one, words in named if any(text in words for text in texts)]
 
 
 def _profiles() -> list[str]:

@@ -1,44 +1,47 @@
 # SPDX-License-Identifier: Apache-2.0
 """Applies a mutant to a copy of the project."""
 
+import functools
 import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
 from mutants import Mutant
 
+_MUTATED = ("umbp", "tests/soak")
 _COPIED = ("umbp", "tests", "tools", "pyproject.toml")
 
 
-def mutated_text(root: Path, mutant: Mutant) -> str:
-    """Returns the text of the mutant's file after the edit.
+@functools.cache
+def _sources(root: Path) -> dict[str, str]:
+    files = (file for folder in _MUTATED for file in sorted((root / folder).rglob("*.py")))
+    return {file.relative_to(root).as_posix(): file.read_text(encoding="utf-8") for file in files}
 
-    Raises:
-        ValueError: The text to replace does not occur exactly once, so the table is out of date.
-    """
-    text = (root / mutant.file).read_text(encoding="utf-8")
-    count = text.count(mutant.before)
-    if count != 1:
-        raise ValueError(f"{mutant.file} has the text of mutant {mutant.name!r} {count} times")
-    return text.replace(mutant.before, mutant.after)
+
+def files_of(root: Path, mutant: Mutant) -> list[str]:
+    """Returns a file's path for each time that it has the mutant's text."""
+    sources = _sources(root).items()
+    return [file for file, text in sources for _ in range(text.count(mutant.before))]
+
+
+def mutated(root: Path, mutant: Mutant) -> tuple[str, str]:
+    """Returns the path of the mutant's file, and its text after the edit."""
+    (file,) = files_of(root, mutant)
+    return file, _sources(root)[file].replace(mutant.before, mutant.after)
 
 
 def stale(root: Path, mutants: Iterable[Mutant]) -> list[str]:
-    """Returns a line for each mutant whose text, file or tests are gone."""
+    """Returns a line for each mutant whose text is gone or ambiguous, or whose tests are gone."""
     lines = []
     for mutant in mutants:
-        files = (mutant.file, *(test.partition("::")[0] for test in mutant.tests))
-        if gone := [file for file in files if not (root / file).is_file()]:
-            lines.append(f"{gone[0]} of mutant {mutant.name!r} does not exist")
-            continue
         for test in mutant.tests:
             file, _, name = test.partition("[")[0].partition("::")
-            if name and f"def {name}(" not in (root / file).read_text(encoding="utf-8"):
+            path = root / file
+            if not path.is_file() or (name and f"def {name}(" not in path.read_text("utf-8")):
                 lines.append(f"{test} of mutant {mutant.name!r} does not exist")
-        try:
-            mutated_text(root, mutant)
-        except ValueError as error:
-            lines.append(str(error))
+        if len(files := files_of(root, mutant)) != 1:
+            where = ", ".join(files) or "no file"
+            lines.append(f"the text of mutant {mutant.name!r} is in {where}")
     return lines
 
 
@@ -52,4 +55,5 @@ def copy_project(root: Path, folder: Path, mutant: Mutant | None) -> None:
         else:
             shutil.copy2(source, folder / name)
     if mutant is not None:
-        (folder / mutant.file).write_text(mutated_text(root, mutant), encoding="utf-8")
+        file, text = mutated(root, mutant)
+        (folder / file).write_text(text, encoding="utf-8")

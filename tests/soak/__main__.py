@@ -4,6 +4,7 @@
 make soak
 make soak ARGS="--minutes 60"
 make soak ARGS="--seed 1200 --count 1"      # one scenario again
+make soak ARGS="--digests --count 300"      # to compare two checkouts
 make soak ARGS="--engines"                  # real engines in place of the simulator
 """
 
@@ -23,6 +24,9 @@ _INTERRUPTED = 130
 def main(arguments: Sequence[str] | None = None) -> int:
     """Returns 1 if a scenario has failed, 130 after Ctrl-C without a failure, and else 0."""
     options = _parse(arguments)
+    if options.digests:
+        _print_digests(options.seed or 0, options.count or 100)
+        return 0
     first = secrets.randbelow(10**6) * 10**6 if options.seed is None else options.seed
     if options.engines:
         from soak.engines.campaign import soak
@@ -66,6 +70,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 1 if summary.findings else status
 
 
+def _print_digests(first: int, count: int) -> None:
+    logging.disable()
+    from soak.generator import draw, draw_lossless
+    from soak.runner import run
+
+    for seed in range(first, first + count):
+        outcome = run((draw if seed % 3 else draw_lossless)(seed, is_quick=True))
+        print(seed, outcome.steps, outcome.digest, flush=True)
+
+
 def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="soak", description=__doc__.partition("\n")[0])
     add, cores = parser.add_argument, len(os.sched_getaffinity(0))
@@ -78,6 +92,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--backend", choices=("memory", "shared"), help="skip the seeds of the other backend")
     add = parser.add_argument_group("only for the simulator").add_argument
     add("--quick", action="store_true", help="draw no real models and no real pools")
+    add("--digests", action="store_true", help="only print a checksum of each quick scenario")
     add("--all-pairs", action="store_true", help="fail unless each family has met each feature")
     add("--limit-s", type=_positive(float), default=300, help="for one scenario (default: 300)")
     add("--shrink-s", type=_positive(float), default=120, help="for each finding (default: 120)")

@@ -4,7 +4,6 @@
 import contextlib
 import os
 import tempfile
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 from unittest import mock
@@ -18,6 +17,7 @@ from soak.alone import (
     other_loads_block_each_other,
     restore_is_dead_end,
 )
+from soak.digest import Digest
 from soak.engine import ScenarioEngine, calm_plan, open_world
 from soak.harm_bounds import Comparison, require
 from soak.harm_runs import VllmHangs
@@ -107,8 +107,9 @@ def run(
         mock.patch.dict(os.environ, variables),
     ):
         engine = ScenarioEngine(scenario, open_world(scenario, model or model_of(placed)))
+        digest = Digest(engine)
         try:
-            engine.watchers += [watch(engine) for watch in (*watchers, *WATCHERS)]
+            engine.watchers += [digest, *(watch(engine) for watch in (*watchers, *WATCHERS))]
             for action in scenario.actions:
                 apply(engine, action)
             calm_down(engine)
@@ -130,7 +131,7 @@ def run(
         vllm_hangs=engine.vllm_hangs,
         counters=engine.counters(),
         judged={one.promise: len(one.judged) for one in engine.watchers if one.applies},
-        digest=_digest(engine),
+        digest=digest.value(),
     )
 
 
@@ -176,14 +177,3 @@ def with_folders(scenario: Scenario) -> Iterator[Scenario]:
         if has_reports:
             options = attrs.evolve(options, report_dir=f"{folder}/reports")
         yield attrs.evolve(scenario, options=options)
-
-
-def _digest(engine: ScenarioEngine) -> int:
-    facts = (
-        engine.steps,
-        sorted(engine.counters().items()),
-        round(engine.world.clock.now(), 9),
-        [(one.request_id, one.received, one.aborted) for one in engine.requests],
-        engine.trace,
-    )
-    return zlib.crc32(repr(facts).encode())

@@ -27,7 +27,7 @@ class ReusableKv:
     """
 
     _positions: Positions = attrs.Factory(Positions)
-    _secret: str = attrs.field(factory=secrets.token_hex, init=False, repr=False)
+    _secret: str = attrs.field(factory=lambda: secrets.token_hex(16), init=False, repr=False)
 
     @property
     def limits_gpu_hits(self) -> bool:
