@@ -13,6 +13,7 @@ import logging
 import os
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 
 import any_host
 import lean_imports
@@ -35,9 +36,9 @@ any_host.set_defaults()
 lean_vllm.install()
 lean_imports.keep_entry_points()
 newer_python.install()
-os.environ["PYTHONPATH"] = os.pathsep.join(
-    filter(None, [os.environ.get("PYTHONPATH"), os.path.dirname(lean_vllm.__file__)])
-)
+# The programs that tests start import `startup`'s modules and `lab`, which no environment has.
+_FOLDERS = [str(Path(lean_vllm.__file__).parent), str(Path(__file__).parents[1])]
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), *_FOLDERS]))
 
 # No deadlines, because shared machines are slow at times. The blob reproduces a failure anywhere.
 settings.register_profile(
@@ -66,7 +67,7 @@ if settings.default.derandomize:
 @pytest.fixture(scope="module")
 def quiet_simulation() -> Iterator[None]:
     """Silences vLLM and umbp while a module's simulations run, and leaves loggers as they were."""
-    from umbp.sim import quiet
+    from lab.sim import quiet
 
     loggers = [logging.getLogger(name) for name in ("vllm", "umbp")]
     levels = [logger.level for logger in loggers]

@@ -110,7 +110,7 @@ def _sections() -> Iterator[str]:
         yield f"{stake.value}\n"
         yield from _table([hook for hook in serving if hook.stake is stake], has_asks=True)
     yield "## What only a tool patches\n"
-    yield "These changes stay in the process of `umbp doctor`, `umbp demo` or `umbp sim`.\n"
+    yield "These changes stay in the process of `umbp doctor` or `umbp demo`.\n"
     yield from _table([hook for hook in HOOKS if hook.need is Need.TOOL])
     yield _TAIL
 

@@ -32,8 +32,8 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 
-from umbp.sim.cache_groups import Layer, project
-from umbp.sim.workers import runner_output
+from lab.sim.cache_groups import Layer, project
+from lab.sim.workers import runner_output
 
 BLOCK_TOKENS = 16
 WINDOW_TOKENS = 1024

@@ -19,12 +19,12 @@ from unittest import mock
 import torch
 
 from benchmarks.control_plane.engine import BLOCK_TOKENS
+from lab.sim.cache_groups import Layer
 from umbp.backends.base import KVMemory
 from umbp.backends.copying import device, device_layers, gather, streams, triton_rows, triton_tiles
 from umbp.backends.host import pool
 from umbp.backends.sharing import pool as shared_pool
 from umbp.connector.worker import parts
-from umbp.sim.cache_groups import Layer
 
 LAYERS: Final = 32
 BLOCK_BYTES: Final = LAYERS * Layer(BLOCK_TOKENS).page_bytes

@@ -10,9 +10,9 @@ import time
 from typing import Final
 
 from benchmarks.control_plane.cases import Samples
-from umbp.sim.engine import SimEngine
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.site import SimWorld
+from lab.sim.engine import SimEngine
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.site import SimWorld
 
 KINDS: Final = (ModelKind.WINDOW, ModelKind.HYBRID)
 _STEP_TOKENS: Final = 256

@@ -22,7 +22,7 @@ import numpy as np
 import numpy.typing as npt
 
 from benchmarks.hits.random_traffic import Bounds, Draw, Request, draw
-from umbp.reuse import ReuseModel
+from umbp.retention.learning import ReuseModel
 
 Blocks: TypeAlias = npt.NDArray[np.int64]
 

@@ -19,10 +19,10 @@ from benchmarks.control_plane.engine import BLOCK_TOKENS, Connector, PlaneEngine
 from benchmarks.control_plane.ours import UmbpInProcess
 from benchmarks.control_plane.peers import CHUNK_BYTES, Offloading, Played, SimpleCpu
 from benchmarks.hits import plain_pool
+from lab.sim.cache_groups import Layer
 from umbp.backends.cache.disk import tier
 from umbp.backends.cache.disk.writer import Writer
 from umbp.connector.scheduler import resets
-from umbp.sim.cache_groups import Layer
 
 LAYERS: Final = 4
 """With fewer, small pools would be below the least capacity that umbp accepts."""

@@ -29,10 +29,10 @@ from benchmarks.hits.connectors import Counted
 from benchmarks.hits.families import Plan
 from benchmarks.hits.reports import Report, take_due
 from benchmarks.hits.traffic import Query
+from lab.sim.workers import runner_output
 from umbp.backends.host import buffer, options, pool
 from umbp.connector.identity import settings
 from umbp.connector.vllm_compat.dry_run import empty_kv_caches
-from umbp.sim.workers import runner_output
 
 CLIENTS: Final = 4
 

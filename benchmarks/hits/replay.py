@@ -22,7 +22,7 @@ from benchmarks.control_plane.engine import BLOCK_TOKENS, PlaneEngine, Shape
 from benchmarks.hits.balancers import Balancer, sticky
 from benchmarks.hits.connectors import LAYERS, Counted
 from benchmarks.hits.trace import Traffic, Turn
-from umbp.sim.workers import runner_output
+from lab.sim.workers import runner_output
 
 WARM_UP: Final = 0.2
 """This share of the requests fills the caches, and is not counted."""

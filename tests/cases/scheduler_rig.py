@@ -38,13 +38,13 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 
+from lab.sim.cache_groups import Layer, cache_config
+from lab.sim.releases import supported_arguments
+from lab.sim.workers import runner_output
 from umbp.backends.lookup.server import LookupServer
 from umbp.connector.kv.layout import kv_memory
 from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.worker.side import WorkerSide
-from umbp.sim.cache_groups import Layer, cache_config
-from umbp.sim.releases import supported_arguments
-from umbp.sim.workers import runner_output
 
 BLOCK_TOKENS = 16
 TOKENS_MAX = 512

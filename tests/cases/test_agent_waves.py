@@ -8,8 +8,8 @@ import attrs
 import pytest
 from agent_waves import Machine, Wave
 
-from umbp.reuse import ReuseModel
-from umbp.sim.models import ModelKind
+from lab.sim.models import ModelKind
+from umbp.retention.learning import ReuseModel
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

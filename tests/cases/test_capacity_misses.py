@@ -16,15 +16,15 @@ from sim_resets import checked_reset
 from soak.models import plan_of
 from soak.scenario import ROOMY, has_one_group
 
+from lab.sim.engine import SimEngine
+from lab.sim.faults import FaultPlan, LookupFault, TransferFault
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.site import SimWorld
 from umbp.connector.kv.kinds import has_state
 from umbp.connector.reporting.metric_table import CAUSES, COUNTED, prefilled
 from umbp.connector.scheduler.retention.policy import PoolBlocks
 from umbp.connector.setup import open_scheduler_side
-from umbp.sim.engine import SimEngine
-from umbp.sim.faults import FaultPlan, LookupFault, TransferFault
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
@@ -196,7 +196,7 @@ def test_a_hit_far_beyond_the_last_sample_still_counts(start, monkeypatch):
 
 
 def test_decode_kv_for_which_a_pool_has_no_room_is_a_capacity_miss(start, monkeypatch):
-    monkeypatch.setattr("umbp.reuse.ReuseModel.stores_decode_kv", lambda _: False)
+    monkeypatch.setattr("umbp.retention.learning.ReuseModel.stores_decode_kv", lambda _: False)
     engine = start(save_decode_cache=True)
     request = engine.add(prompt(0, 80), 41)
     engine.drain()
@@ -302,7 +302,7 @@ def test_a_real_engine_faults_its_history_in_before_its_first_request(start, mon
         del named["prefaults"]
         return open_scheduler_side(*given, **named)
 
-    monkeypatch.setattr("umbp.sim.connector.open_scheduler_side", open_with_default)
+    monkeypatch.setattr("lab.sim.connector.open_scheduler_side", open_with_default)
     history = start().connector.scheduler_side._history
     hashes = [random.Random(seed).randbytes(32) for seed in range(2000)]
     before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt

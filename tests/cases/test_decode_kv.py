@@ -10,13 +10,13 @@ import pytest
 from agent_waves import PAGE_BYTES
 from waiting import until
 
+from lab.sim.engine import SimEngine
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.site import SimWorld
 from umbp.fsm import LeaseState
 from umbp.keys import PREFIX_BYTES
-from umbp.reuse.ghost_caches import Horizon
-from umbp.sim.engine import SimEngine
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.site import SimWorld
+from umbp.retention.learning.ghost_caches import Horizon
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_simulation")]
 

@@ -16,13 +16,13 @@ from hybrid_queue import steady_engine
 from partial_restores import serve
 from waiting import PATIENCE_S, until
 
+from lab.sim.memory import PAGE_BYTES
+from lab.sim.models import EngineOptions, sim_model
+from lab.sim.site import SimWorld
 from umbp.backends.base import DISK_READ_RATE
 from umbp.backends.cache.disk.tier import DiskTier
 from umbp.connector.scheduler import resets
 from umbp.connector.scheduler.rates import PrefillTimes
-from umbp.sim.memory import PAGE_BYTES
-from umbp.sim.models import EngineOptions, sim_model
-from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

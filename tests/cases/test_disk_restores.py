@@ -8,15 +8,15 @@ import managers
 import pytest
 from waiting import until
 
+from lab.sim.engine import SimEngine
+from lab.sim.faults import FaultPlan
+from lab.sim.models import EngineOptions, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.site import SimWorld
 from umbp.backends.base import WorkerSite
 from umbp.backends.cache.prefetch import Prefetcher
 from umbp.backends.memory import DiskPool, MemoryBackend, MemoryOptions
 from umbp.connector.scheduler.lookups import OpenLookups
-from umbp.sim.engine import SimEngine
-from umbp.sim.faults import FaultPlan
-from umbp.sim.models import EngineOptions, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.site import SimWorld
 
 PROMPT = range(100, 150)
 

@@ -13,6 +13,11 @@ import pytest
 from sim_resets import checked_reset
 from vllm.lora.request import LoRARequest
 
+from lab.sim.engine import SimEngine
+from lab.sim.faults import CALM, FaultPlan, LookupFault, TransferFault
+from lab.sim.models import EngineOptions, ModelKind, Sibling, sim_model
+from lab.sim.site import SimWorld
+from lab.sim.text import VIDEO_TOKEN
 from umbp.backends.history import History
 from umbp.cli.main import main
 from umbp.connector import setup
@@ -25,11 +30,6 @@ from umbp.connector.scheduler.hit_finder import HitFinder
 from umbp.connector.start import support
 from umbp.connector.vllm_compat import groups
 from umbp.explain.causes import CAUSES
-from umbp.sim.engine import SimEngine
-from umbp.sim.faults import CALM, FaultPlan, LookupFault, TransferFault
-from umbp.sim.models import EngineOptions, ModelKind, Sibling, sim_model
-from umbp.sim.site import SimWorld
-from umbp.sim.text import VIDEO_TOKEN
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

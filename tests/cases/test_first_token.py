@@ -3,9 +3,9 @@
 
 import pytest
 
-from umbp.sim.engine import SimEngine
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.site import SimWorld
+from lab.sim.engine import SimEngine
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.site import SimWorld
 
 PROMPT = list(range(33))
 

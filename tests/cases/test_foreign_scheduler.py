@@ -8,11 +8,11 @@ import attrs
 import pytest
 from test_failed_steps import FAILURES, PROMPT, engine_of, fail, restored
 
+from lab.sim.engine import SimEngine
+from lab.sim.faults import FaultPlan, StepFailure, TransferFault
+from lab.sim.models import Sibling, sim_model
 from umbp.connector.advice import advice_for
 from umbp.connector.vllm_compat import scheduler
-from umbp.sim.engine import SimEngine
-from umbp.sim.faults import FaultPlan, StepFailure, TransferFault
-from umbp.sim.models import Sibling, sim_model
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

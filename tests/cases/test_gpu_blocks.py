@@ -9,13 +9,13 @@ import managers
 import pytest
 from partial_restores import check_partial_restores, drop_stored_attention, keep_attention, serve
 
+from lab.sim.engine import SimEngine
+from lab.sim.faults import TransferFault
+from lab.sim.models import EngineOptions, ModelKind, Sibling, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.sibling import SiblingConnector, part_of
+from lab.sim.site import SimWorld
 from umbp.keys import split_prefix
-from umbp.sim.engine import SimEngine
-from umbp.sim.faults import TransferFault
-from umbp.sim.models import EngineOptions, ModelKind, Sibling, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.sibling import SiblingConnector, part_of
-from umbp.sim.site import SimWorld
 
 pytestmark = [
     pytest.mark.usefixtures("quiet_simulation"),

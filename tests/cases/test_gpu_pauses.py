@@ -6,10 +6,10 @@ from soak.engine import ScenarioEngine, open_world
 from soak.models import model_of
 from soak.scenario import Scenario
 
+from lab.sim.audit import Audit
+from lab.sim.memory import OracleError, RankMemory
+from lab.sim.models import EngineOptions, ModelKind
 from umbp.fsm import effects
-from umbp.sim.audit import Audit
-from umbp.sim.memory import OracleError, RankMemory
-from umbp.sim.models import EngineOptions, ModelKind
 
 pytestmark = [pytest.mark.shared, pytest.mark.usefixtures("quiet_simulation")]
 

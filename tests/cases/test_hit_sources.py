@@ -4,8 +4,8 @@
 import pytest
 from scheduler_rig import MakeRig
 
+from lab.sim.releases import vllm_is_before
 from umbp.backends.memory import MemoryBackend
-from umbp.sim.releases import vllm_is_before
 
 pytestmark = pytest.mark.skipif(
     vllm_is_before(0, 32), reason="vLLM 0.31 does not tell sources of hits apart"

@@ -9,10 +9,10 @@ from unittest import mock
 import pytest
 from hybrid_queue import steady_engine
 
+from lab.sim.memory import PAGE_BYTES
+from lab.sim.models import EngineOptions, sim_model
+from lab.sim.site import SimWorld
 from umbp.fsm.hold_queue import HoldQueue
-from umbp.sim.memory import PAGE_BYTES
-from umbp.sim.models import EngineOptions, sim_model
-from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.slow
 

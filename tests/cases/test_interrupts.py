@@ -11,10 +11,10 @@ import pytest
 from interrupts import interrupt, lines_of
 from test_failed_steps import PROMPT, engine_of, restored
 
+from lab.sim.models import ModelKind
 from umbp.connector.vllm_compat import last_steps
 from umbp.fsm.lease import LeaseKind
 from umbp.fsm.steps import Steps
-from umbp.sim.models import ModelKind
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

@@ -10,11 +10,11 @@ from kv_hints import INVALIDATE, OWN_INVALIDATION, RETAIN, hints
 from partial_restores import serve
 from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
 
+from lab.sim import models
+from lab.sim.engine import SimEngine
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.site import SimWorld
 from umbp.connector.scheduler.hints import invalidates_itself
-from umbp.sim import models
-from umbp.sim.engine import SimEngine
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

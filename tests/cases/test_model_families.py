@@ -22,6 +22,11 @@ from soak.models import plans_folder
 from soak.runner import calm_down, run
 from soak.scenario import Action, ActionKind, Feature, Scenario
 
+from lab.sim.cache_groups import scheduler_config
+from lab.sim.engine import SimEngine
+from lab.sim.models import EngineOptions, ModelKind, Sibling, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.site import SimWorld
 from umbp.backends.standalone import StandaloneBackend, StandaloneOptions
 from umbp.connector.kv.kinds import sparse_groups
 from umbp.connector.kv.layout import kv_memory
@@ -32,11 +37,6 @@ from umbp.connector.vllm_compat.dry_run import empty_kv_caches
 from umbp.connector.vllm_compat.groups import largest_block_bytes, planned_block_bytes
 from umbp.keys import split_prefix
 from umbp.model_config import UnknownSize, read_model, token_bytes
-from umbp.sim.cache_groups import scheduler_config
-from umbp.sim.engine import SimEngine
-from umbp.sim.models import EngineOptions, ModelKind, Sibling, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.site import SimWorld
 
 pytestmark = [
     pytest.mark.slow,

@@ -8,12 +8,12 @@ import pytest
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import RequestStatus
 
-from umbp.sim.engine import SimEngine
-from umbp.sim.faults import CALM, TransferFault
-from umbp.sim.models import EngineOptions, Sibling, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.sibling import SiblingConnector
-from umbp.sim.site import SimWorld
+from lab.sim.engine import SimEngine
+from lab.sim.faults import CALM, TransferFault
+from lab.sim.models import EngineOptions, Sibling, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.sibling import SiblingConnector
+from lab.sim.site import SimWorld
 
 pytestmark = [pytest.mark.usefixtures("quiet_simulation"), pytest.mark.oldest]
 

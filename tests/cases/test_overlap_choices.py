@@ -3,13 +3,13 @@
 
 import pytest
 
+from lab.sim.engine import SimEngine
+from lab.sim.faults import FaultPlan
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.site import SimWorld
 from umbp.connector import setup
 from umbp.connector.overlap import engine as rules
 from umbp.connector.scheduler.rates import PAUSE_S
-from umbp.sim.engine import SimEngine
-from umbp.sim.faults import FaultPlan
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

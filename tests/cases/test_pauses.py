@@ -7,12 +7,12 @@ from scheduler_rig import STEPS_MAX
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.engine.core import EngineCore, EngineCoreProc, EngineShutdownState
 
+from lab.sim.engine import SimEngine
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.site import SimWorld
 from umbp.connector.vllm_compat import pauses
 from umbp.fsm import LeaseState
-from umbp.sim.engine import SimEngine
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.site import SimWorld
 
 PROMPTS = [list(range(start, start + 49)) for start in (100, 200, 300)]
 COVERED = 48

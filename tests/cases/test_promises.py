@@ -12,13 +12,13 @@ from soak.promises import StoreWaitsEnd
 from soak.runner import WATCHERS
 from soak.scenario import Scenario
 
+from lab.sim.adapters import adapter_request
+from lab.sim.faults import TransferFault
+from lab.sim.models import EngineOptions, ModelKind
+from lab.sim.releases import hybrid_may_run_ahead, vllm_is_before
 from umbp.connector.scheduler import facts
 from umbp.connector.vllm_compat.local_hits import LocalHits
 from umbp.fsm import LeasePart, LossFound, Wait
-from umbp.sim.adapters import adapter_request
-from umbp.sim.faults import TransferFault
-from umbp.sim.models import EngineOptions, ModelKind
-from umbp.sim.releases import hybrid_may_run_ahead, vllm_is_before
 
 ROOMY = {"num_blocks": 2000, "step_tokens": 256, "timeout_ms": 30_000, "lookup_timeout_ms": 100}
 

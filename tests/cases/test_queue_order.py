@@ -11,12 +11,12 @@ from held_pool import PATIENCE_S
 from scheduler_rig import BLOCK_TOKENS
 from vllm.config.lora import LoRAConfig
 
+from lab.sim.engine import SimEngine
+from lab.sim.faults import FaultPlan
+from lab.sim.models import EngineOptions, ModelKind, Sibling, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.site import SimWorld
 from umbp.fsm import Wait
-from umbp.sim.engine import SimEngine
-from umbp.sim.faults import FaultPlan
-from umbp.sim.models import EngineOptions, ModelKind, Sibling, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.site import SimWorld
 
 needs_window = pytest.mark.skipif(vllm_is_before(0, 34), reason="vLLM before 0.34 has no window")
 

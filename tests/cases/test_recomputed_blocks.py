@@ -5,10 +5,10 @@ from unittest import mock
 
 import pytest
 
-from umbp.sim.engine import SimEngine
-from umbp.sim.models import EngineOptions, Sibling, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.site import SimWorld
+from lab.sim.engine import SimEngine
+from lab.sim.models import EngineOptions, Sibling, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.site import SimWorld
 
 
 @pytest.mark.usefixtures("quiet_simulation")

@@ -4,10 +4,10 @@
 import pytest
 from vllm.v1.request import RequestStatus
 
-from umbp.sim.engine import SimEngine
-from umbp.sim.faults import FaultPlan, TransferFault
-from umbp.sim.models import EngineOptions, sim_model
-from umbp.sim.site import SimWorld
+from lab.sim.engine import SimEngine
+from lab.sim.faults import FaultPlan, TransferFault
+from lab.sim.models import EngineOptions, sim_model
+from lab.sim.site import SimWorld
 
 pytestmark = pytest.mark.oldest
 

@@ -22,16 +22,16 @@ from vllm.multimodal.inputs import (
     PlaceholderRange,
 )
 
+from lab.sim.engine import SimEngine
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.site import SimWorld
+from lab.sim.text import VIDEO_TOKEN, text_of
 from umbp.connector.identity import settings
 from umbp.connector.reporting.metric_table import returned
 from umbp.connector.scheduler.retention.policy import RetentionPolicy
 from umbp.connector.scheduler.reusable import ALL, ReusableKv
 from umbp.connector.vllm_compat.positions import Positions
 from umbp.keys import PREFIX_BYTES
-from umbp.sim.engine import SimEngine
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.site import SimWorld
-from umbp.sim.text import VIDEO_TOKEN, text_of
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

@@ -13,15 +13,15 @@ from partial_restores import serve
 from sim_resets import checked_reset
 from waiting import until
 
+from lab.sim.engine import SimEngine
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.site import SimWorld
 from umbp.backends.base import DISK_READ_RATE
 from umbp.backends.cache.disk.tier import DiskTier
 from umbp.connector.scheduler import resets
 from umbp.connector.scheduler.rates import PrefillTimes
 from umbp.explain.lookups import read_lookups
 from umbp.fsm.disk_reads import SHORT_S
-from umbp.sim.engine import SimEngine
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

@@ -4,10 +4,10 @@
 import attrs
 import pytest
 
-from umbp.sim.engine import SimEngine
-from umbp.sim.faults import CALM, TransferFault
-from umbp.sim.models import EngineOptions, sim_model
-from umbp.sim.site import SimWorld
+from lab.sim.engine import SimEngine
+from lab.sim.faults import CALM, TransferFault
+from lab.sim.models import EngineOptions, sim_model
+from lab.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

@@ -3,10 +3,10 @@
 
 import pytest
 
+from lab.sim.engine import SimEngine
+from lab.sim.models import EngineOptions, sim_model
+from lab.sim.site import SimWorld
 from umbp.connector.metadata import ModelChange, WorkerMetadata
-from umbp.sim.engine import SimEngine
-from umbp.sim.models import EngineOptions, sim_model
-from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

@@ -5,10 +5,10 @@ import random
 
 import pytest
 
+from lab.sim.engine import SimEngine
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.site import SimWorld
 from umbp.keys import PREFIX_BYTES
-from umbp.sim.engine import SimEngine
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

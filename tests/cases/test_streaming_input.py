@@ -13,12 +13,12 @@ from bare_scheduler import BareScheduler
 from scheduler_rig import BLOCK_TOKENS
 from vllm.v1.request import RequestStatus
 
+from lab.sim.engine import SimEngine
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.site import SimWorld
+from lab.sim.text import text_of
 from umbp.connector.vllm_compat import streaming
-from umbp.sim.engine import SimEngine
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.site import SimWorld
-from umbp.sim.text import text_of
 
 pytestmark = pytest.mark.oldest
 

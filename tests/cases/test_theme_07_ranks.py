@@ -10,6 +10,7 @@ from connector.group_bench import config_of
 from lookup_ranks import NAMESPACE, Rank, blocks_of, make_question, one_answer, serving
 from vllm.config import ParallelConfig
 
+from lab.sim.cache_groups import Layer
 from umbp.backends.lookup.client import SocketLookupClient
 from umbp.backends.lookup.sockets import claim, socket_path
 from umbp.backends.memory import MemoryBackend, MemoryOptions
@@ -18,7 +19,6 @@ from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.start.support import check_supported
 from umbp.errors import ConfigError
 from umbp.keys import KeySpace
-from umbp.sim.cache_groups import Layer
 
 
 def engine_of(parallel: object, **options: object) -> object:

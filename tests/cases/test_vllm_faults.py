@@ -11,10 +11,10 @@ import pytest
 from bare_scheduler import BareScheduler
 from vllm.v1.outputs import KVConnectorOutput
 
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.workers import runner_output
 from umbp.connector.vllm_compat.engine import preempts_failed_loads
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.workers import runner_output
 
 pytestmark = pytest.mark.oldest
 

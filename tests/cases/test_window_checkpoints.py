@@ -12,12 +12,12 @@ import pytest
 from partial_restores import serve
 from vllm.v1.core.sched import scheduler
 
+from lab.sim import models
+from lab.sim.engine import SimEngine
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.site import SimWorld
 from umbp.keys import split_prefix
-from umbp.sim import models
-from umbp.sim.engine import SimEngine
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.site import SimWorld
 
 pytestmark = [pytest.mark.oldest, pytest.mark.usefixtures("quiet_simulation")]
 

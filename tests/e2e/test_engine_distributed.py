@@ -19,8 +19,8 @@ from hybrids import QWEN
 from masters import Master
 from waiting import until
 
+from lab.sim.releases import vllm_is_before
 from umbp.connector.reports import WorkerReports
-from umbp.sim.releases import vllm_is_before
 
 pytestmark = pytest.mark.mori
 

@@ -17,8 +17,8 @@ from engine_process import EngineProcess, Engines
 from hybrids import QWEN
 from waiting import until
 
+from lab.sim.releases import vllm_is_before
 from umbp.backends.mori.server.address import ServerAddress, parse_address
-from umbp.sim.releases import vllm_is_before
 
 pytestmark = pytest.mark.mori
 

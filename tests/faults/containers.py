@@ -22,7 +22,7 @@ _PLAIN = frozenset({bytes, int, float, str, bool, type(None)})
 
 
 def _is_ours(module):
-    return module.startswith("umbp.") and not module.startswith("umbp.sim")
+    return module.startswith("umbp.")
 
 
 def _fields(one):

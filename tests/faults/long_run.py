@@ -20,19 +20,19 @@ from collections import Counter, deque
 from pathlib import Path
 from unittest import mock
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
+sys.path[:0] = [str(Path(__file__).resolve().parents[2] / name) for name in ("tests/support", "")]
 
 import containers
 from sim_resets import checked_reset
 
+from lab.sim import quiet
+from lab.sim.engine import SimEngine
+from lab.sim.memory import PAGE_BYTES
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.releases import hybrid_may_run_ahead
+from lab.sim.site import SimWorld
 from umbp.backends.cache.disk.tier import DiskTier
 from umbp.fsm import Wait, limits
-from umbp.sim import quiet
-from umbp.sim.engine import SimEngine
-from umbp.sim.memory import PAGE_BYTES
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.releases import hybrid_may_run_ahead
-from umbp.sim.site import SimWorld
 
 RANKS = 4
 ROUNDS = 12
@@ -257,7 +257,7 @@ class LongRun:
 
 
 # With its real limit, the history would look like a leak for a hundred rounds.
-@mock.patch("umbp.reuse.model._HISTORY", 2 * REQUESTS)
+@mock.patch("umbp.retention.learning.model._HISTORY", 2 * REQUESTS)
 # On a busy machine, overlap would pause nearly all the time.
 @mock.patch("umbp.connector.scheduler.rates.PAUSE_S", 0.0)
 def run(kind, *, rounds, seed, progress=lambda: None):

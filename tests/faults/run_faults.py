@@ -24,7 +24,7 @@ from typing import Any, Final
 import attrs
 
 _TESTS = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(_TESTS / name) for name in ("e2e", "support", "faults", "")]
+sys.path[:0] = [str(_TESTS / name) for name in ("e2e", "support", "faults", "", "..")]
 
 import fault_hosts  # noqa: E402
 import fault_lookups  # noqa: E402

@@ -6,11 +6,11 @@ import containers
 import long_run
 import pytest
 
+from lab.sim.engine import SimEngine
+from lab.sim.faults import FaultPlan
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.site import SimWorld
 from umbp.fsm.waits import WAITS, Wait
-from umbp.sim.engine import SimEngine
-from umbp.sim.faults import FaultPlan
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.site import SimWorld
 
 pytestmark = [pytest.mark.xslow, pytest.mark.shared, pytest.mark.usefixtures("quiet_simulation")]
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from mutants import Mutant
 
-_MUTATED = ("umbp", "tests/soak")
-_COPIED = ("umbp", "tests", "tools", "pyproject.toml")
+_MUTATED = ("umbp", "lab", "tests/soak")
+_COPIED = ("umbp", "lab", "tests", "tools", "pyproject.toml")
 
 
 @functools.cache

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from soak.generator import draw
 from soak.scenario import has_one_group
 
-from umbp.sim.models import Sibling
+from lab.sim.models import Sibling
 
 LAZY_MAX_TOKENS = 64
 """Longest request with lazy offload, which may pin all blocks beyond what such a request needs."""

@@ -11,10 +11,10 @@ from soak.runner import check
 from soak.scenario import Scenario
 from soak.traffic import TOKENS_MAX, WHOLE_PROMPTS, Traffic
 
+from lab.sim.memory import OracleError
+from lab.sim.models import EngineOptions, ModelKind
+from lab.sim.releases import vllm_is_before
 from umbp.connector.kv.groups import GroupRules
-from umbp.sim.memory import OracleError
-from umbp.sim.models import EngineOptions, ModelKind
-from umbp.sim.releases import vllm_is_before
 
 pytestmark = [
     pytest.mark.usefixtures("quiet_simulation"),

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Simulated engines whose layers arrive late, under aborts, preemptions, resets and faults.
 
-``umbp.sim.layers`` checks what each layer reads, and that no pin is left at rest.
+``lab.sim.layers`` checks what each layer reads, and that no pin is left at rest.
 """
 
 import inspect
@@ -14,11 +14,11 @@ from soak.generator import draw
 from soak.runner import run
 from soak.scenario import Action, ActionKind, Feature
 
+from lab.sim.lookup import SimLookupClient
+from lab.sim.models import ModelKind
 from umbp.backends.base import LookupAnswer
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.fsm import Core, LoadPromised, LookupAnswered, ObjectsPinned
-from umbp.sim.lookup import SimLookupClient
-from umbp.sim.models import ModelKind
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

@@ -9,8 +9,8 @@ from sim_scenarios import seeds, some_examples
 from soak.engine import ScenarioEngine, open_world
 from soak.scenario import Feature, Scenario
 
+from lab.sim.models import EngineOptions, ModelKind, sim_model
 from umbp.keys import split_prefix
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 every_kind = pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.HYBRID, ModelKind.WINDOW])

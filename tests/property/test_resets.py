@@ -16,8 +16,8 @@ from soak.engine import ScenarioEngine, open_world
 from soak.runner import calm_down
 from soak.scenario import Action, ActionKind, Feature, Scenario
 
-from umbp.sim.faults import FaultPlan, TransferFault
-from umbp.sim.models import sim_model
+from lab.sim.faults import FaultPlan, TransferFault
+from lab.sim.models import sim_model
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

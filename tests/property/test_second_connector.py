@@ -21,12 +21,12 @@ from soak.runner import run
 from soak.scenario import Scenario
 from soak.watcher import Watcher
 
-from umbp.sim.engine import SimEngine
-from umbp.sim.faults import FaultPlan
-from umbp.sim.models import EngineOptions, ModelKind, Sibling, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.sibling import SiblingConnector, part_of
-from umbp.sim.site import SimWorld
+from lab.sim.engine import SimEngine
+from lab.sim.faults import FaultPlan
+from lab.sim.models import EngineOptions, ModelKind, Sibling, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.sibling import SiblingConnector, part_of
+from lab.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

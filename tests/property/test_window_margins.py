@@ -6,10 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from sim_scenarios import LAZY_MAX_TOKENS, answer, restored, some_examples
 
-from umbp.sim.engine import SimEngine
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.site import SimWorld
+from lab.sim.engine import SimEngine
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

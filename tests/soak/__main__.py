@@ -42,12 +42,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     logging.disable()  # Planned faults would fill the screen.
     import vllm
 
+    from lab.sim.releases import vllm_is_before
     from soak.campaign import Campaign
     from soak.models import plans_folder
     from soak.pairs import all_pairs
     from soak.summary import Summary
     from soak.worker import Settings
-    from umbp.sim.releases import vllm_is_before
 
     print(
         f"soak: vLLM {vllm.__version__}, seeds from {first}, {options.jobs} at a time", flush=True

@@ -7,12 +7,12 @@ from typing import Final
 
 from sim_resets import checked_reset, forget_stored_attention
 
+from lab.sim.faults import LOOKUPS, TRANSFERS, LookupFault, StepFailure, TransferFault
+from lab.sim.requests import SimRequest
 from soak.clients import EndlessClients, adapter_of, new_prompt, next_turn, send
 from soak.engine import ScenarioEngine
 from soak.scenario import Action, ActionKind, Feature, may_restore
 from umbp.connector.scheduler.lookups import OPEN_MAX
-from umbp.sim.faults import LOOKUPS, TRANSFERS, LookupFault, StepFailure, TransferFault
-from umbp.sim.requests import SimRequest
 
 _WAITS_S: Final = (0.005, 0.03, 0.06, 0.45, 1.0)
 _LONG_WAIT_S: Final = 4000.0

@@ -7,13 +7,13 @@ from typing import Any, Final
 
 from kv_hints import OWN_INVALIDATION
 
+from lab.sim.adapters import adapter_request
+from lab.sim.requests import SimRequest
+from lab.sim.text import IMAGE_TOKEN, VIDEO_TOKEN
+from lab.sim.workers import SimBatch
 from soak.engine import ScenarioEngine
 from soak.scenario import Feature
 from soak.watcher import Watcher
-from umbp.sim.adapters import adapter_request
-from umbp.sim.requests import SimRequest
-from umbp.sim.text import IMAGE_TOKEN, VIDEO_TOKEN
-from umbp.sim.workers import SimBatch
 
 _FAMILIES: Final = 2
 _TOPICS: Final = 12

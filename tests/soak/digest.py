@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import attrs
 
+from lab.sim.workers import SimBatch
 from soak.watcher import Watcher
 from umbp.connector.metadata import PlanPart, RefreshPlan, TransferPlan
-from umbp.sim.workers import SimBatch
 
 if TYPE_CHECKING:
     from soak.engine import ScenarioEngine

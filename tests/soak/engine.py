@@ -6,16 +6,16 @@ from concurrent.futures import Future
 
 import attrs
 
+from lab.sim.faults import FaultPlan
+from lab.sim.models import SimModel
+from lab.sim.site import SimWorld
+from lab.sim.store import SimStore
+from lab.sim.workers import SimBatch
 from soak.alone import OfferingEngine
 from soak.scenario import Feature, Scenario
 from soak.watcher import Watcher
 from umbp.backends.base import Prefix, PrefixUse
 from umbp.connector.scheduler.retention.refreshes import RefreshPlanner
-from umbp.sim.faults import FaultPlan
-from umbp.sim.models import SimModel
-from umbp.sim.site import SimWorld
-from umbp.sim.store import SimStore
-from umbp.sim.workers import SimBatch
 
 
 def calm_plan(scenario: Scenario) -> FaultPlan:

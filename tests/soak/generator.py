@@ -12,13 +12,13 @@ from typing import Any, Final, NamedTuple
 
 import attrs
 
+from lab.sim.memory import PAGE_BYTES
+from lab.sim.models import EngineOptions, ModelKind, Sibling
+from lab.sim.releases import hybrid_may_run_ahead, vllm_is_before
 from soak.actions import is_on
 from soak.models import FAMILIES, cache_config_of, plan_of, request_blocks, why_impossible
 from soak.scenario import FAULTS, HARMLESS, ROOMY, Action, ActionKind, Feature, Scenario
 from soak.traffic import TOKENS_MAX, WHOLE_PROMPTS, Traffic
-from umbp.sim.memory import PAGE_BYTES
-from umbp.sim.models import EngineOptions, ModelKind, Sibling
-from umbp.sim.releases import hybrid_may_run_ahead, vllm_is_before
 
 ACTIONS: Final = (20, 300)
 NUMBERS: Final = 1 << 20

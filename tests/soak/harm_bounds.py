@@ -14,13 +14,13 @@ from typing import NamedTuple
 
 import attrs
 
+from lab.sim.engine import NoProgress
+from lab.sim.memory import OracleError
+from lab.sim.models import ModelKind
 from soak.harm_runs import LOOKUP_TIMEOUT_MS, Record, VllmHangs, run
 from soak.models import model_of
 from soak.scenario import Scenario, has_one_group
 from soak.traffic import QUESTION_TOKENS, WHOLE_PROMPTS, Ask
-from umbp.sim.engine import NoProgress
-from umbp.sim.memory import OracleError
-from umbp.sim.models import ModelKind
 
 SHORT_PREFIX_TOKENS = 16
 """A request may load a prefix this short itself, instead of waiting for another request's load."""

@@ -8,6 +8,12 @@ from typing import Any
 import attrs
 from vllm.v1.request import RequestStatus
 
+from lab.sim.adapters import adapter_request
+from lab.sim.engine import NoProgress
+from lab.sim.faults import FaultPlan, FaultSource
+from lab.sim.memory import NULL_BLOCK
+from lab.sim.models import SimGroup, SimModel
+from lab.sim.site import SimWorld
 from soak.alone import OfferingEngine, last_chunk_is_empty, restore_is_dead_end
 from soak.models import model_of
 from soak.scenario import ROOMY, Scenario
@@ -16,12 +22,6 @@ from umbp.connector.reports import INTERVAL_S, SchedulerReports
 from umbp.connector.scheduler.facts import is_loading
 from umbp.fsm import Wait
 from umbp.fsm.limits import PATIENCE_S
-from umbp.sim.adapters import adapter_request
-from umbp.sim.engine import NoProgress
-from umbp.sim.faults import FaultPlan, FaultSource
-from umbp.sim.memory import NULL_BLOCK
-from umbp.sim.models import SimGroup, SimModel
-from umbp.sim.site import SimWorld
 
 LOOKUP_TIMEOUT_MS = 100
 _PATIENCE_STEPS = 600

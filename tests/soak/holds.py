@@ -1,11 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """Holds are renewed only while their requests wait."""
 
+from lab.sim.memory import OracleError
+from lab.sim.workers import SimBatch
 from soak.engine import ScenarioEngine
 from soak.watcher import Watcher
 from umbp.backends.base import PrefixUse
-from umbp.sim.memory import OracleError
-from umbp.sim.workers import SimBatch
 
 
 class WrongHold(OracleError):

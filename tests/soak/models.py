@@ -17,12 +17,12 @@ import attrs
 import families
 from sim_families import family_model
 
+from lab.sim.cache_groups import project
+from lab.sim.models import EngineOptions, ModelKind, SimModel, sim_model, vllm_configs
+from lab.sim.releases import hybrid_may_run_ahead, vllm_is_before
 from soak.scenario import ROOMY, Scenario
 from umbp.connector.vllm_compat import blocks_of_longest_request, dry_run, pretend_gpu
 from umbp.connector.vllm_compat.dry_run import PlannedPPRank
-from umbp.sim.cache_groups import project
-from umbp.sim.models import EngineOptions, ModelKind, SimModel, sim_model, vllm_configs
-from umbp.sim.releases import hybrid_may_run_ahead, vllm_is_before
 
 FAMILIES: Final = (*families.FAMILIES, *families.MORE_HYBRIDS, *families.ENGINES)
 _HAS_SPECS: Final = vllm_is_before(0, 35)

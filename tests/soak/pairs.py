@@ -13,12 +13,12 @@ from typing import Any, Final
 
 import attrs
 
+from lab.sim.options import EngineOptions, ModelKind
+from lab.sim.releases import vllm_is_before
 from soak.generator import draw, draw_actions, with_pauses
 from soak.models import FAMILIES, request_blocks, why_impossible
 from soak.scenario import FAULTS, ROOMY, Action, ActionKind, Feature, Scenario
 from soak.traits import REAL_POOL, TRAITS, Trait, field_of, tokens, with_fields
-from umbp.sim.options import EngineOptions, ModelKind
-from umbp.sim.releases import vllm_is_before
 
 ROWS: Final = ("faults", "calm", "faults", "real pool", "no restores", "no restores")
 """The scenarios of one family. Few traits exclude each other, so these have room for all."""

@@ -10,6 +10,7 @@ from unittest import mock
 
 from vllm.v1.core.sched.scheduler import Scheduler
 
+from lab.sim.releases import vllm_is_before
 from soak.alone import reserving_requests
 from umbp.connector import connector, vllm_compat
 from umbp.connector.kv.groups import GroupRules
@@ -30,7 +31,6 @@ from umbp.connector.vllm_compat.hooks import HOOKS, Hook, Need
 from umbp.connector.vllm_compat.local_hits import LocalHit, LocalHits
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.connector.vllm_compat.unfilled import UnfilledBlocks
-from umbp.sim.releases import vllm_is_before
 
 
 class Probe(NamedTuple):

@@ -10,13 +10,13 @@ from collections.abc import Container
 import numpy as np
 from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id
 
+from lab.sim.memory import OracleError
+from lab.sim.requests import SimRequest
+from lab.sim.workers import SimBatch
 from soak.engine import ScenarioEngine
 from soak.store_limits import store_limit
 from soak.watcher import Watcher
 from umbp.keys import PREFIX_BYTES, split_prefix
-from umbp.sim.memory import OracleError
-from umbp.sim.requests import SimRequest
-from umbp.sim.workers import SimBatch
 
 
 class HitLost(OracleError):

@@ -9,6 +9,8 @@ from typing import Final
 
 from vllm.v1.request import Request, RequestStatus
 
+from lab.sim.memory import OracleError
+from lab.sim.workers import SimBatch
 from soak.engine import ScenarioEngine
 from soak.scenario import Feature
 from soak.watcher import Watcher
@@ -18,8 +20,6 @@ from umbp.fsm import Wait
 from umbp.fsm.limits import PATIENCE_S, CoreLimits
 from umbp.fsm.waits import STORE_WAITS_MAX, WAITS
 from umbp.keys import PREFIX_BYTES
-from umbp.sim.memory import OracleError
-from umbp.sim.workers import SimBatch
 
 TURNOVERS_MAX: Final = 3
 """For a LoRA slot, then for a sequence slot or for room, and for a sequence slot after its load."""

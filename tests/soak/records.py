@@ -4,10 +4,10 @@
 import json
 from pathlib import Path
 
+from lab.sim.memory import OracleError
 from soak.engine import ScenarioEngine
 from soak.watcher import Watcher
 from umbp.connector.setup import LOOKUPS_SUFFIX, TRACE_SUFFIX
-from umbp.sim.memory import OracleError
 from umbp.trace.replay import play
 
 

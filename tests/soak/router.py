@@ -17,6 +17,10 @@ import msgspec
 from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored, KVEventBatch
 from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 
+from lab.sim.memory import OracleError, StoredPage, page_label
+from lab.sim.sibling import part_of
+from lab.sim.store import SimStore
+from lab.sim.workers import SimBatch
 from soak.engine import ScenarioEngine
 from soak.watcher import Watcher
 from umbp.backends.base import TransferJob
@@ -24,10 +28,6 @@ from umbp.connector.connector import UMBPConnector
 from umbp.connector.metadata import TransferPlan, WorkerMetadata
 from umbp.connector.reporting.kv_events import ANNOUNCED_MAX
 from umbp.keys import PREFIX_BYTES, split_prefix
-from umbp.sim.memory import OracleError, StoredPage, page_label
-from umbp.sim.sibling import part_of
-from umbp.sim.store import SimStore
-from umbp.sim.workers import SimBatch
 
 REPEAT_S: Final = 60.0
 

@@ -10,6 +10,10 @@ from unittest import mock
 
 import attrs
 
+from lab.sim.engine import NoProgress
+from lab.sim.memory import OracleError
+from lab.sim.models import SimModel
+from lab.sim.requests import SimRequest
 from soak.actions import apply
 from soak.alone import (
     hangs_without_umbp,
@@ -31,10 +35,6 @@ from soak.scenario import Feature, Scenario
 from soak.step_keys import StepKeysBounded, with_step_keys
 from soak.store_limits import StoreLimitsHold
 from soak.watcher import Watcher
-from umbp.sim.engine import NoProgress
-from umbp.sim.memory import OracleError
-from umbp.sim.models import SimModel
-from umbp.sim.requests import SimRequest
 
 Watch = Callable[[ScenarioEngine], Watcher]
 

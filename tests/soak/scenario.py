@@ -7,10 +7,10 @@ from typing import Final
 
 import attrs
 
+from lab.sim.options import EngineOptions, ModelKind
 from soak.traffic import Traffic
 from umbp.connector.reporting.kv_events import ANNOUNCED_MAX
 from umbp.fsm.limits import PATIENCE_S
-from umbp.sim.options import EngineOptions, ModelKind
 
 
 def has_one_group(kind: ModelKind) -> bool:

@@ -8,6 +8,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 from unittest import mock
 
+from lab.sim.memory import OracleError
+from lab.sim.sibling import part_of
+from lab.sim.workers import SimBatch
 from soak.engine import ScenarioEngine
 from soak.scenario import STEP_KEYS, Scenario
 from soak.watcher import Watcher
@@ -16,9 +19,6 @@ from umbp.connector.connector import UMBPConnector
 from umbp.connector.scheduler.retention import refreshes as planner
 from umbp.fsm import refreshes
 from umbp.keys import split_prefix
-from umbp.sim.memory import OracleError
-from umbp.sim.sibling import part_of
-from umbp.sim.workers import SimBatch
 
 
 class TooManyKeys(OracleError):

@@ -5,11 +5,11 @@ from typing import Final
 
 from vllm.v1.request import Request
 
+from lab.sim.memory import OracleError
+from lab.sim.workers import SimBatch
 from soak.engine import ScenarioEngine
 from soak.watcher import Watcher
 from umbp.fsm import LeaseKind
-from umbp.sim.memory import OracleError
-from umbp.sim.workers import SimBatch
 
 _IMAGE_TOKENS_MAX: Final = 256
 """A simulated image has no grid, so a longer one might have a side that bfloat16 rounds."""

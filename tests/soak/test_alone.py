@@ -5,6 +5,10 @@ from unittest import mock
 
 import pytest
 
+from lab.sim.engine import NoProgress
+from lab.sim.memory import OracleError
+from lab.sim.models import EngineOptions, ModelKind
+from lab.sim.releases import vllm_is_before
 from soak import harm_bounds
 from soak.engine import ScenarioEngine, open_world
 from soak.harm_runs import VllmHangs, run
@@ -14,10 +18,6 @@ from soak.scenario import Scenario
 from soak.traffic import Traffic
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.scheduler.hit_finder import HitFinder
-from umbp.sim.engine import NoProgress
-from umbp.sim.memory import OracleError
-from umbp.sim.models import EngineOptions, ModelKind
-from umbp.sim.releases import vllm_is_before
 
 pytestmark = [
     pytest.mark.slow,

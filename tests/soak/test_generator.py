@@ -6,6 +6,9 @@ from collections import Counter
 import attrs
 import pytest
 
+from lab.sim.engine import NoProgress
+from lab.sim.models import EngineOptions, ModelKind, Sibling
+from lab.sim.releases import vllm_is_before
 from soak.actions import apply
 from soak.engine import ScenarioEngine, open_world
 from soak.generator import ACTIONS, draw, draw_comparison, draw_lossless, draw_rare
@@ -17,9 +20,6 @@ from soak.scenario import Action, ActionKind, Feature, Scenario, changed_fields
 from soak.traffic import Traffic
 from soak.watcher import Watcher
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
-from umbp.sim.engine import NoProgress
-from umbp.sim.models import EngineOptions, ModelKind, Sibling
-from umbp.sim.releases import vllm_is_before
 
 pytestmark = [pytest.mark.slow, pytest.mark.shared, pytest.mark.usefixtures("quiet_simulation")]
 

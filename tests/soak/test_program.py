@@ -10,6 +10,8 @@ import time
 import attrs
 import pytest
 
+from lab.sim import options
+from lab.sim.options import EngineOptions
 from soak import worker
 from soak.__main__ import main
 from soak.findings import attempt
@@ -19,8 +21,6 @@ from soak.runner import check
 from soak.scenario import Action, ActionKind, Feature, Scenario
 from soak.shrinking import shrink
 from umbp.connector.vllm_compat.hooks import HOOKS
-from umbp.sim import options
-from umbp.sim.options import EngineOptions
 
 pytestmark = [pytest.mark.xslow, pytest.mark.shared, pytest.mark.usefixtures("quiet_simulation")]
 

@@ -7,6 +7,7 @@ import attrs
 import pytest
 from vllm.distributed.kv_events import BlockStored
 
+from lab.sim.options import EngineOptions
 from soak.records import WrongRecord
 from soak.router import WrongEvent
 from soak.runner import run
@@ -15,7 +16,6 @@ from umbp.connector.reporting import kv_events
 from umbp.connector.reporting.gpu_events import GpuCopies
 from umbp.connector.reporting.kv_events import KVEvents
 from umbp.connector.reporting.lookup_log import LookupLog
-from umbp.sim.options import EngineOptions
 from umbp.trace.recorder import TraceFile
 from umbp.trace.spans import SpanLog
 

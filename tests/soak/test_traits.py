@@ -10,6 +10,7 @@ from pathlib import Path
 import attrs
 import pytest
 
+from lab.sim.releases import vllm_is_before
 from soak import reads, undrawn
 from soak.engines.scenario import ACTIONS
 from soak.models import model_of, why_impossible
@@ -18,7 +19,6 @@ from soak.runner import with_folders
 from soak.scenario import may_restore
 from soak.traits import TRAITS, with_fields
 from soak.worker import Settings, scenario_of
-from umbp.sim.releases import vllm_is_before
 
 pytestmark = [
     pytest.mark.slow,

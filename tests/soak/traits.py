@@ -10,9 +10,9 @@ from typing import Any, Final
 import attrs
 from sim_families import has_only_windows
 
+from lab.sim.options import EngineOptions, Sibling
 from soak.models import cache_config_of, has_state, plan_of
 from soak.scenario import Scenario, may_restore
-from umbp.sim.options import EngineOptions, Sibling
 
 REAL_POOL: Final = {
     "disk_capacity_bytes": 16 << 20,

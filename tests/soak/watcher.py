@@ -3,7 +3,7 @@
 
 from typing import TYPE_CHECKING
 
-from umbp.sim.workers import SimBatch
+from lab.sim.workers import SimBatch
 
 if TYPE_CHECKING:
     from soak.engine import ScenarioEngine

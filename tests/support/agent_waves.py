@@ -14,12 +14,12 @@ from unittest import mock
 
 import attrs
 
+from lab.sim.engine import SimEngine
+from lab.sim.memory import PAGE_BYTES
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.site import SimWorld
 from umbp.connector import setup
 from umbp.connector.metadata import WorkerMetadata
-from umbp.sim.engine import SimEngine
-from umbp.sim.memory import PAGE_BYTES
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.site import SimWorld
 
 _STEP_S = 0.02
 _PATIENCE_S = 60

@@ -12,7 +12,7 @@ from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 
-from umbp.sim.workers import runner_output
+from lab.sim.workers import runner_output
 
 
 class _IdleConnector(KVConnectorBase_V1, SupportsHMA):

@@ -10,13 +10,13 @@ import attrs
 import numpy as np
 from agent_waves import Machine, SlowStores
 
+from lab.sim import models
+from lab.sim.engine import SimEngine
+from lab.sim.memory import PAGE_BYTES
+from lab.sim.models import EngineOptions, ModelKind
+from lab.sim.site import SimWorld
 from umbp.connector import connector, setup
 from umbp.connector.metadata import PlanPart
-from umbp.sim import models
-from umbp.sim.engine import SimEngine
-from umbp.sim.memory import PAGE_BYTES
-from umbp.sim.models import EngineOptions, ModelKind
-from umbp.sim.site import SimWorld
 
 BLOCK_TOKENS = 32
 """Each token has a hash, so a block has about as many as in Qwen3.5 with a unit of 16."""

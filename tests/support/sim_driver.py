@@ -9,9 +9,9 @@ from soak.generator import draw, draw_actions
 from soak.runner import Outcome, run
 from soak.scenario import FAULTS, Action, Feature, Scenario
 
-from umbp.sim.engine import SimEngine
-from umbp.sim.faults import CALM
-from umbp.sim.models import SimModel
+from lab.sim.engine import SimEngine
+from lab.sim.faults import CALM
+from lab.sim.models import SimModel
 
 ROUGH: Final = (
     FAULTS - {Feature.EXCLUSIVE_POOL, Feature.FAILED_STEPS, Feature.SQUEEZES, Feature.LONG_PAUSES}

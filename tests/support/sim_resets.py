@@ -1,12 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Takes KV away from a simulated engine, in ways that ``umbp sim`` does not need."""
+"""Takes KV away from a simulated engine."""
 
 from collections.abc import Container
 
+from lab.sim.engine import SimEngine
+from lab.sim.memory import OracleError
+from lab.sim.sibling import SiblingConnector, part_of
 from umbp.keys import PREFIX_BYTES, split_prefix
-from umbp.sim.engine import SimEngine
-from umbp.sim.memory import OracleError
-from umbp.sim.sibling import SiblingConnector, part_of
 
 
 def checked_reset(engine: SimEngine, *, running: bool = False, connector: bool = True) -> None:

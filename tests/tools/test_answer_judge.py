@@ -160,7 +160,7 @@ def test_one_draw_runs_alone_and_shows_its_traffic(capsys, monkeypatch):
 
 
 def test_floods_of_tiny_requests_change_no_result(monkeypatch):
-    monkeypatch.setattr("umbp.reuse.model._HISTORY", 64)
+    monkeypatch.setattr("umbp.retention.learning.model._HISTORY", 64)
     drawn = Draw(0, laps(20, brings_answers=True), 1, 2000, 800, [])
     row = judge(answer_judge.flooded(drawn, 640), Setup())
     assert row.rule == row.every

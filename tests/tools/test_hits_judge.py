@@ -17,8 +17,8 @@ from benchmarks.hits.judge.setups import BACKENDS, draw_setup
 from benchmarks.hits.judge.verdict import ClassFigures, Figures, Gap, Key, Outcome
 from benchmarks.hits.judge.versions import commit_of, last_release
 from benchmarks.hits.random_traffic import length
+from lab.sim.releases import vllm_is_before
 from umbp.errors import ConfigError
-from umbp.sim.releases import vllm_is_before
 
 ROOT = Path(__file__).parents[2]
 needs_newest = pytest.mark.skipif(vllm_is_before(0, 36), reason="the judge needs vLLM 0.36")

@@ -5,8 +5,8 @@ import importlib
 
 import pytest
 
-from umbp.reuse import Dropped, HitEnds, Queued, ReuseModel
-from umbp.reuse.ghost_caches import Horizon
+from umbp.retention.learning import Dropped, HitEnds, Queued, ReuseModel
+from umbp.retention.learning.ghost_caches import Horizon
 
 GPU, TIGHT, ROOMY = 50, 400, 20_000
 
@@ -258,7 +258,7 @@ def test_hits_show_that_a_pool_is_larger_than_it_says():
 
 
 def test_the_model_remembers_no_more_outputs_than_a_pool_can_have(monkeypatch):
-    monkeypatch.setattr("umbp.reuse.model._HISTORY", 64)
+    monkeypatch.setattr("umbp.retention.learning.model._HISTORY", 64)
     model = own(24)
     talks(model, 100, 1)
     outputs = model._outputs
@@ -275,5 +275,5 @@ def test_the_model_remembers_no_more_outputs_than_a_pool_can_have(monkeypatch):
     [("answers", "outputs", "Dropped"), ("size_judge", "size_judge", "SizeJudge")],
 )
 def test_the_modules_keep_their_old_paths(old, new, name):
-    moved, module = map(importlib.import_module, (f"umbp.{old}", f"umbp.reuse.{new}"))
+    moved, module = map(importlib.import_module, (f"umbp.{old}", f"umbp.retention.learning.{new}"))
     assert getattr(moved, name) is getattr(module, name)

@@ -8,8 +8,8 @@ from collections import defaultdict
 
 import pytest
 
-from umbp.reuse import Queued, ReuseModel
-from umbp.reuse.size_judge import Reuse, SizeJudge
+from umbp.retention.learning import Queued, ReuseModel
+from umbp.retention.learning.size_judge import Reuse, SizeJudge
 
 
 def prompt(name, length=10):
@@ -280,7 +280,7 @@ def test_a_pool_that_cannot_be_exclusive_never_is():
 
 
 def test_an_old_model_is_bounded_and_still_measures_distances(monkeypatch):
-    monkeypatch.setattr("umbp.reuse.model._HISTORY", 64)
+    monkeypatch.setattr("umbp.retention.learning.model._HISTORY", 64)
     model = ReuseModel(100, 400)
     for name in range(1000, 2000):
         model.observe(prompt(name, name % 11))

@@ -12,9 +12,9 @@ from collections import OrderedDict
 
 import pytest
 
-from umbp.reuse import HitEnds, Queued, ReuseModel
-from umbp.reuse.remnants import Remnant, Remnants
-from umbp.reuse.stack import TwoStacks
+from umbp.retention.learning import HitEnds, Queued, ReuseModel
+from umbp.retention.learning.remnants import Remnant, Remnants
+from umbp.retention.learning.stack import TwoStacks
 from umbp.sizing.gpu import PrefixCache, leading
 from umbp.sizing.replay import _Pool
 
@@ -24,8 +24,8 @@ NUMBERS = itertools.count()
 
 @pytest.fixture(autouse=True)
 def small_memory(monkeypatch):
-    monkeypatch.setattr("umbp.reuse.model._HISTORY", HISTORY)
-    monkeypatch.setattr("umbp.reuse.outputs._HASHES_MAX", 5 * HISTORY)
+    monkeypatch.setattr("umbp.retention.learning.model._HISTORY", HISTORY)
+    monkeypatch.setattr("umbp.retention.learning.outputs._HASHES_MAX", 5 * HISTORY)
 
 
 def text(length):
@@ -272,7 +272,7 @@ def test_priorities_are_those_of_lru_in_a_pool_that_outlasts_the_memory():
 
 @pytest.mark.parametrize("tiny", ["a system prompt", "a system prompt and a block"])
 def test_a_flood_with_one_system_prompt_does_not_shorten_the_usual_pause(monkeypatch, tiny):
-    monkeypatch.setattr("umbp.reuse.model._HISTORY", 8192)
+    monkeypatch.setattr("umbp.retention.learning.model._HISTORY", 8192)
     size = 600 if tiny == "a system prompt" else 2800
     model = own(size)
     for prompt, output in flooded(chats(201, 50, first=0.3), tiny, 25, 640):

@@ -30,7 +30,6 @@ from umbp.cli.file import file
 from umbp.cli.listing import backends, options
 from umbp.cli.mori_setup import mori_setup
 from umbp.cli.serve import serve
-from umbp.cli.sim import sim
 from umbp.cli.size import size
 from umbp.cli.trace import trace
 from umbp.errors import ConfigError, UmbpError
@@ -146,7 +145,6 @@ for command in (
     size,
     explain,
     trace,
-    sim,
     backends,
     options,
     file,

@@ -2,7 +2,7 @@
 """Finds the hits of pools of all sizes in one pass, by stack distances (Mattson et al., 1970).
 
 The pool evicts the lowest priority first, and priorities do not depend on its size. So a block is a
-hit if the blocks with a higher priority leave room for it. ``umbp.reuse`` gives the priorities,
+hit if the blocks with a higher priority leave room for it. ``learning`` gives the priorities,
 and decides when a pool is exclusive, as in an engine. Then blocks on the GPU take no room. An
 engine follows the better of two pools, with all outputs and with none, so each of them gets a pass.
 
@@ -19,8 +19,8 @@ from typing import NamedTuple
 import numpy as np
 
 from umbp.backends.base import Int64Array
-from umbp.reuse import ReuseModel
-from umbp.reuse.size_judge import Reuse, SizeJudge
+from umbp.retention.learning import ReuseModel
+from umbp.retention.learning.size_judge import Reuse, SizeJudge
 from umbp.sizing.gpu import PrefixCache, unshared_blocks
 from umbp.sizing.log import Log, PackedKeys, Progress, quiet, tracked
 

@@ -12,7 +12,7 @@ from umbp.backends.base import Prefix, PrefixUse
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.cache.policies.priority import PriorityPolicy
-from umbp.reuse import ReuseModel
+from umbp.retention.learning import ReuseModel
 from umbp.sizing.gpu import PrefixCache, leading, unshared_blocks
 from umbp.sizing.log import Log, Progress, quiet, tracked
 

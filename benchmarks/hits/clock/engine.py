@@ -22,8 +22,8 @@ from benchmarks.hits.clock.jobs import Blocks, Job
 from benchmarks.hits.clock.times import Times
 from benchmarks.hits.connectors import Counted
 from benchmarks.hits.reports import Report, take_due
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.workers import runner_output
+from lab.sim.releases import vllm_is_before
+from lab.sim.workers import runner_output
 
 _EMPTY_STEP_S: Final = 0.001
 _ARRIVAL_S: Final = 0.003

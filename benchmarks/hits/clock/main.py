@@ -26,8 +26,8 @@ from benchmarks.hits.clock.jobs import Figures
 from benchmarks.hits.clock.results import Key, Result
 from benchmarks.hits.clock.times import TIMES
 from benchmarks.hits.trace import Row, Traffic, read_streams
+from lab.sim.releases import vllm_is_before
 from umbp.errors import ConfigError
-from umbp.sim.releases import vllm_is_before
 
 if TYPE_CHECKING:
     from benchmarks.hits.clock.models import Model

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from lab.sim.releases import vllm_is_before
 from soak.engines import held_copies, plugins
 from soak.engines.actions import Operator
 from soak.engines.answers import Judges
@@ -27,7 +28,6 @@ from soak.engines.scenario import Scenario, draw
 from soak.engines.summary import Summary, Tally
 from soak.engines.trainer import Trainer
 from soak.engines.volumes import best_volume
-from umbp.sim.releases import vllm_is_before
 
 _PROGRESS_S: Final = 30
 

@@ -10,8 +10,8 @@ import attrs
 import tiny_models
 from hybrids import QWEN
 
+from lab.sim.releases import hybrid_may_run_ahead
 from umbp.cli.random_model import make_model
-from umbp.sim.releases import hybrid_may_run_ahead
 
 MAX_TOKENS: Final = 1024
 BATCH: Final = 4

@@ -8,8 +8,8 @@ from typing import Final
 
 import attrs
 
+from lab.sim.releases import vllm_is_before
 from soak.engines.models import MODELS
-from umbp.sim.releases import vllm_is_before
 
 _MODELS: Final = ("plain", "adapters", "windows", "plain", "adapters", "mamba", "delta nets")
 _POOLS: Final = (*["large"] * 5, "small", *["large"] * 4, "lazy")

@@ -10,6 +10,7 @@ from itertools import pairwise
 import pytest
 from waiting import until
 
+from lab.sim.releases import vllm_is_before
 from soak.engines import ctrl_c, held_copies, sick_calls
 from soak.engines.actions import Operator
 from soak.engines.fleet import Fleet
@@ -19,7 +20,6 @@ from soak.engines.trainer import Trainer
 from soak.engines.volumes import Volume
 from umbp.check.client import ModelAnswer
 from umbp.check.compare import distance
-from umbp.sim.releases import vllm_is_before
 
 pytestmark = [pytest.mark.slow, pytest.mark.shared]
 

@@ -13,6 +13,7 @@ from typing import Final
 
 import attrs
 
+from lab.sim.releases import vllm_is_before
 from soak.engines.answers import text
 from soak.engines.findings import REFUSED_RESET, SOAK_ERROR, Finding
 from soak.engines.interface import Request
@@ -23,7 +24,6 @@ from soak.engines.scenario import Scenario
 from soak.engines.training_calls import Handle, Trained
 from soak.engines.users import Users
 from umbp.check.client import ModelAnswer
-from umbp.sim.releases import vllm_is_before
 
 _WEIGHTS: Final = (0, *NORMS, *SETTINGS)
 _WITH_FILES: Final = (

@@ -7,12 +7,12 @@ from typing import Final
 
 import attrs
 
+from lab.sim.releases import vllm_is_before
 from soak.engines.answers import text
 from soak.engines.interface import Request
 from soak.engines.models import BATCH, Model
 from soak.engines.session import Script, Session
 from umbp.check.client import ModelAnswer
-from umbp.sim.releases import vllm_is_before
 
 _LONGEST_CONTINUED: Final = 700
 

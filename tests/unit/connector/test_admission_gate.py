@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from lab.sim.cache_groups import Layer
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.scheduler.facts import missing_blocks, needed_blocks
-from umbp.sim.cache_groups import Layer
 
 from .bench import Bench
 from .fakes import FakeRequest, block_hash

@@ -15,10 +15,10 @@ import numpy as np
 import pytest
 import torch
 
+from lab.sim.cache_groups import Layer, cache_config
+from lab.sim.releases import vllm_is_before
 from umbp.backends.copying.device import DeviceCopier
 from umbp.connector.kv.layout import kv_memory
-from umbp.sim.cache_groups import Layer, cache_config
-from umbp.sim.releases import vllm_is_before
 
 pytestmark = pytest.mark.skipif(
     vllm_is_before(0, 35), reason="the configuration below is that of vLLM 0.35"

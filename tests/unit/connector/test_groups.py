@@ -8,11 +8,11 @@ from typing import Any
 import attrs
 import pytest
 
+from lab.sim.cache_groups import Layer
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.kv.hits import GroupsHit, Hit, RunHit
 from umbp.connector.kv.kinds import sparse_groups
 from umbp.errors import ConfigError
-from umbp.sim.cache_groups import Layer
 
 from .group_bench import DROPS, HASHES, config_of, find, full, make_manager, state, window
 

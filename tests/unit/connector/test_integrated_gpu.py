@@ -17,6 +17,10 @@ from vllm.config import KVTransferConfig
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.platforms import current_platform
 
+from lab.sim.cache_groups import Layer, cache_config
+from lab.sim.models import vllm_configs
+from lab.sim.options import EngineOptions
+from lab.sim.releases import vllm_is_before
 from umbp.backends.host.limits import NO_ROOM, memory_limits
 from umbp.cli.main import main
 from umbp.connector.connector import UMBPConnector
@@ -26,10 +30,6 @@ from umbp.doctor.config_file import ConfigFile
 from umbp.doctor.host import Probed
 from umbp.doctor.plan import read_plan
 from umbp.errors import ConfigError
-from umbp.sim.cache_groups import Layer, cache_config
-from umbp.sim.models import vllm_configs
-from umbp.sim.options import EngineOptions
-from umbp.sim.releases import vllm_is_before
 
 SHARED = {"backend": "shared"}
 

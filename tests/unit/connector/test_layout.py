@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 import torch
 
+from lab.sim.cache_groups import Layer, cache_config
 from umbp.connector.kv.layout import kv_memory
 from umbp.errors import ConfigError
-from umbp.sim.cache_groups import Layer, cache_config
 
 BLOCKS, HEADS, TOKENS, CONTENT = 6, 3, 4, 8
 LAYERS = ("l0", "l1", "l2")

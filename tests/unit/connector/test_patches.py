@@ -30,17 +30,6 @@ NO_PATCHES = {
     "connector/vllm_compat/embeddings.py": "__dict__",
     "connector/vllm_compat/ended.py": "__dict__",
     "connector/vllm_compat/lora.py": "lora_path",
-    "sim/": "async_scheduling cache_config decode_context_parallel_size failed_recving "
-    "finished_recving finished_sending invalid_block_ids kv_cache_groups kv_connector_worker_meta "
-    "kv_transfer_config mamba_cache_mode num_gpu_blocks num_hash_lookahead_tokens parallel_config "
-    "partial_rotary_factor prefix_match_unit scheduler_config policy lora_config "
-    "long_prefill_token_threshold enable_dbo data_parallel_size data_parallel_size_local "
-    "data_parallel_index watermark max_num_active_seqs max_num_seqs max_num_scheduled_tokens "
-    "max_num_batched_tokens prefix_caching_hash_algo kv_events_config observability_config "
-    "otlp_traces_endpoint kv_cache_metrics kv_cache_metrics_sample compilation_config "
-    "cudagraph_mode max_cudagraph_capture_size enable_fault_tolerance __bases__ "
-    "prefix_cache_retention_interval",
-    "sim/models.py": "model_config multimodal_config __class__",
     # What the rows' patches go through.
     "connector/vllm_compat/patching.py": f"{COMPUTED} __dict__ currentframe f_back f_locals",
 }
@@ -182,7 +171,7 @@ WHERE_VLLM_CALLS = [
 
 @pytest.mark.parametrize("plant", ANYWHERE + WHERE_VLLM_CALLS)
 def test_a_planted_patch_is_found(package, plant):
-    paths = ["connector/vllm_compat/engine.py", "connector/worker/side.py", "sim/engine.py"]
+    paths = ["connector/vllm_compat/engine.py", "connector/worker/side.py"]
     for path in paths + (["backends/base.py", "threads.py"] if plant in ANYWHERE else []):
         assert unlisted(package.changes(path, IMPORTS + plant)), path
         assert not unlisted(package.changes(path, IMPORTS))

@@ -11,11 +11,11 @@ import torch
 from vllm.config import KVTransferConfig, VllmConfig, set_current_vllm_config
 from vllm.platforms import current_platform
 
+from lab.sim.releases import vllm_is_before
 from umbp.backends.copying.device import DeviceCopier
 from umbp.backends.copying.host import HostCopier
 from umbp.connector.kv.layout import kv_memory
 from umbp.connector.vllm_compat.running import attention_kernels
-from umbp.sim.releases import vllm_is_before
 
 from .namespace_bench import ns
 

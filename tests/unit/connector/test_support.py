@@ -9,6 +9,8 @@ import vllm.config
 from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.core import single_type_kv_cache_manager as managers
 
+from lab.sim.cache_groups import Layer, cache_config
+from lab.sim.releases import vllm_is_before
 from umbp.connector.kv.kinds import sparse_groups
 from umbp.connector.setup import load_async
 from umbp.connector.start.support import (
@@ -20,8 +22,6 @@ from umbp.connector.start.support import (
     why_load_async,
 )
 from umbp.errors import ConfigError
-from umbp.sim.cache_groups import Layer, cache_config
-from umbp.sim.releases import vllm_is_before
 
 from .group_bench import full, group_with, spec_of, state, window
 from .namespace_bench import HAS_TWO_RUNNERS, RUNNER, ns

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from lab.sim.cache_groups import Layer, cache_config
 from umbp.backends.base import PrefixUse, WorkerSite
 from umbp.backends.distributed import DistributedBackend
 from umbp.backends.embedded import EmbeddedBackend
@@ -25,7 +26,6 @@ from umbp.connector.metadata import (
 )
 from umbp.connector.worker.side import WorkerSide
 from umbp.keys import KeySpace
-from umbp.sim.cache_groups import Layer, cache_config
 
 RANKS = 4
 BLOCKS = 8

@@ -13,9 +13,9 @@ import vllm
 from vllm.v1.core.block_pool import BlockPool
 
 import umbp
+from lab.sim.cache_groups import Layer
 from umbp.connector import vllm_compat
 from umbp.errors import ConfigError
-from umbp.sim.cache_groups import Layer
 
 from .group_bench import config_of
 
@@ -82,8 +82,8 @@ def test_no_other_module_asks_which_vllm_it_runs_on() -> None:
     found = [
         f"{path.relative_to(PACKAGE)}: {match.group()}"
         for path in sorted(PACKAGE.rglob("*.py"))
-        # The simulator stands in for vLLM's workers, and umbp.compat inspects backends.
-        if path.parent.name not in ("vllm_compat", "sim", "compat")
+        # umbp.compat inspects backends.
+        if path.parent.name not in ("vllm_compat", "compat")
         for match in PROBES.finditer(path.read_text(encoding="utf-8"))
     ]
     assert found == []

@@ -17,6 +17,9 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.forward_context import create_forward_context, override_forward_context
 from worker_sites import PATIENCE_S
 
+from lab.sim.cache_groups import Layer, cache_config
+from lab.sim.models import vllm_configs
+from lab.sim.options import EngineOptions
 from umbp.backends.base import (
     LookupPart,
     LookupQuestion,
@@ -29,9 +32,6 @@ from umbp.connector.kv.layout import kv_memory
 from umbp.connector.metadata import Overlap, PlanPart, StepMetadata, TransferPlan, pack_ids
 from umbp.connector.worker import parts
 from umbp.errors import BackendStalled
-from umbp.sim.cache_groups import Layer, cache_config
-from umbp.sim.models import vllm_configs
-from umbp.sim.options import EngineOptions
 from umbp.testing.kv_memory import HostKVMemory
 
 pytestmark = pytest.mark.shared

@@ -7,6 +7,7 @@ import sys
 import pytest
 from fake_host import FakeHost
 
+from lab.sim.releases import vllm_is_before
 from umbp.doctor.config_file import ConfigFile
 from umbp.doctor.host import Host, Probed
 from umbp.doctor.memory import host_memory, pool_bytes
@@ -15,7 +16,6 @@ from umbp.doctor.model_sizes import model_sizes
 from umbp.doctor.plan import read_plan
 from umbp.errors import ConfigError
 from umbp.model_config import UnknownSize
-from umbp.sim.releases import vllm_is_before
 
 pytestmark = pytest.mark.xslow
 

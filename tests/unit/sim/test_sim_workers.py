@@ -5,16 +5,16 @@ import attrs
 import pytest
 from vllm.config import SpeculativeConfig
 
+from lab.sim import connector as sim_connector
+from lab.sim.engine import SimEngine
+from lab.sim.layers import LAYERS
+from lab.sim.memory import NULL_BLOCK, OracleError, RankMemory, Work
+from lab.sim.models import EngineOptions, ModelKind, SimGroup, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.site import SimWorld
+from lab.sim.text import text_of
 from umbp.connector.worker.side import WorkerSide
 from umbp.fsm.jobs import JobState
-from umbp.sim import connector as sim_connector
-from umbp.sim.engine import SimEngine
-from umbp.sim.layers import LAYERS
-from umbp.sim.memory import NULL_BLOCK, OracleError, RankMemory, Work
-from umbp.sim.models import EngineOptions, ModelKind, SimGroup, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.site import SimWorld
-from umbp.sim.text import text_of
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

@@ -5,15 +5,15 @@ import attrs
 import pytest
 from sim_driver import run_random, settle
 
+from lab.sim.adapters import adapter_request
+from lab.sim.engine import SimEngine
+from lab.sim.faults import CALM, LATE_ARRIVALS, TransferFault
+from lab.sim.memory import OracleError
+from lab.sim.models import EngineOptions, ModelKind, sim_model
+from lab.sim.releases import vllm_is_before
+from lab.sim.requests import SimRequest
+from lab.sim.site import SimWorld
 from umbp.connector.worker.side import WorkerSide
-from umbp.sim.adapters import adapter_request
-from umbp.sim.engine import SimEngine
-from umbp.sim.faults import CALM, LATE_ARRIVALS, TransferFault
-from umbp.sim.memory import OracleError
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.releases import vllm_is_before
-from umbp.sim.requests import SimRequest
-from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

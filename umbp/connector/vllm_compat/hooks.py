@@ -500,12 +500,9 @@ HOOKS: Final = (
     Hook("model_executor.layers.attention_layer_base.AttentionLayerBase", "mark a drafter's layers",
          "cases/test_model_families.py", Stake.COMFORT, writes="is_draft_layer", need=Need.TOOL,
          where=_IN_DRY_RUN),
-    Hook(_SCHEDULER, "go on after a simulated failure of a step",
-         _FAILURES, Stake.COMFORT, writes="_idle_step", since=(0, 35), need=Need.TOOL,
-         where="sim/releases.py"),
-    Hook("", "set vLLM's variables for umbp demo, umbp doctor and umbp sim",
+    Hook("", "set vLLM's variables for umbp demo and umbp doctor",
          "e2e/test_demo.py", Stake.COMFORT, writes="environ", package="os", need=Need.TOOL,
-         where=f"cli/engine.py cli/sim.py doctor/model_probe.py {_IN_PRETEND}"),
+         where=f"cli/engine.py doctor/model_probe.py {_IN_PRETEND}"),
 )
 # fmt: on
 

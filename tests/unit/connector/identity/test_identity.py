@@ -16,6 +16,8 @@ from vllm.model_executor.models.llama import LlamaForCausalLM
 from vllm.platforms import current_platform
 from vllm.v1.worker.worker_base import WorkerBase
 
+from lab.sim.cache_groups import Layer, cache_config
+from lab.sim.releases import vllm_is_before
 from umbp.connector import plugin
 from umbp.connector.identity import settings
 from umbp.connector.identity.engine import _had_wrong_kv, identify_worker
@@ -24,8 +26,6 @@ from umbp.connector.identity.namespace import manifest
 from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.vllm_compat import running
 from umbp.explain.meanings import MEANINGS, meaning_of
-from umbp.sim.cache_groups import Layer, cache_config
-from umbp.sim.releases import vllm_is_before
 
 from ..namespace_bench import ns
 

@@ -10,8 +10,8 @@ from vllm.model_executor.models.llama import LlamaForCausalLM
 from vllm.v1.worker.gpu.model_runner import GPUModelRunner
 from vllm.v1.worker.gpu_worker import Worker
 
+from lab.sim.releases import vllm_is_before
 from umbp.connector.vllm_compat.running import watch_worker
-from umbp.sim.releases import vllm_is_before
 
 WRITERS = [
     *((Worker, name) for name in ("load_model", "reload_weights", "update_weights")),

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Connects ``umbp.reuse`` to the engine, and switches the pool's exclusive mode on and off.
+"""Connects ``learning`` to the engine, and switches the pool's exclusive mode on and off.
 
-``umbp.reuse`` judges the traffic. This module adds what only the engine knows: whether vLLM has had
+``learning`` judges the traffic. This module adds what only the engine knows: whether vLLM has had
 to evict a block, whether its cache was reset, and what a disk below the pool can do.
 
 An *exclusive* pool evicts its copies of blocks in vLLM's prefix cache first. umbp stores such a
@@ -23,7 +23,7 @@ from umbp.connector.scheduler.facts import limits_loads
 from umbp.connector.scheduler.retention.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request
 from umbp.fsm import LeasePart, RequestContext
-from umbp.reuse import Dropped, HitEnds, Queued, ReuseModel
+from umbp.retention.learning import Dropped, HitEnds, Queued, ReuseModel
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool

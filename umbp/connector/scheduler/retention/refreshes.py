@@ -41,7 +41,7 @@ from umbp.fsm import (
     TransferLease,
 )
 from umbp.fsm.refreshes import KEYS_PER_STEP, PER_STEP
-from umbp.reuse import Queued
+from umbp.retention.learning import Queued
 
 logger = logging.getLogger(__name__)
 

@@ -1,2 +1,0 @@
-# SPDX-License-Identifier: Apache-2.0
-"""Drives simulated engines with conversations and timed faults, for ``umbp sim``."""
