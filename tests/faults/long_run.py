@@ -20,7 +20,8 @@ from collections import Counter, deque
 from pathlib import Path
 from unittest import mock
 
-sys.path[:0] = [str(Path(__file__).resolve().parents[2] / name) for name in ("tests/support", "")]
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
+sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 import containers
 from sim_resets import checked_reset

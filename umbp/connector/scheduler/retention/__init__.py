@@ -6,7 +6,7 @@ prefix and their use, and the pool evicts in the order that these give. A *hold*
 waiting request, whose prefix the pool should evict last. A decision takes this path:
 
 1. ``umbp.fsm.refreshes`` says when a request needs a refresh: as it waits, starts, runs and ends.
-2. ``policy.py`` passes each finished request to ``umbp.retention.learning``, which gives its prompt a priority.
+2. ``policy.py`` passes each finished request to ``learning``, which gives its prompt a priority.
    It also learns whether decode KV is worth its room, and whether the pool should be *exclusive*:
    such a pool evicts its copies of GPU blocks first.
 3. ``refreshes.py`` turns both into the step's ``RefreshPlan`` list, and stores again what the
