@@ -5,30 +5,34 @@ When a request ends, the scheduler puts the request's spans into a queue. The th
 to OpenTelemetry. If the thread fails, only spans are lost.
 """
 
+import atexit
 import logging
-import os
-import queue
+import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from functools import cached_property, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
+import umbp
+from umbp.errors import ConfigError
 from umbp.trace.spans import Lifecycle, Span, SpanLog
 from umbp.utils.threads import Thread
+from umbp.utils.write_behind import WriteBehind
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer
 
 logger = logging.getLogger(__name__)
 
-QUEUE_LIMIT: Final = 1024
-"""Number of requests whose spans may wait to be sent. A span takes a few hundred bytes."""
-
-_PROTOCOL: Final = "OTEL_EXPORTER_OTLP_TRACES_PROTOCOL"
-
 
 def open_spans(endpoint: str | None) -> SpanLog | None:
     """Returns a ``SpanLog`` that sends spans to ``endpoint``, or None if there is no endpoint."""
-    return SpanLog(OtelSpans(endpoint)) if endpoint else None
+    if not endpoint:
+        return None
+    from vllm.tracing.otel import get_span_exporter
+
+    return SpanLog(OtelSpans(partial(get_span_exporter, endpoint)))
 
 
 def wall_offset_s() -> float:
@@ -37,112 +41,89 @@ def wall_offset_s() -> float:
 
 
 class OtelSpans:
-    """Sends spans to OpenTelemetry on a thread of its own, which starts with the first span."""
+    """Sends spans to the tracer provider of the process, or else to one of its own.
+
+    Only the latter needs ``open_exporter``. No thread starts before the first span.
+    """
 
     def __init__(
-        self,
-        endpoint: str,
-        *,
-        queue_limit: int = QUEUE_LIMIT,
-        offset_s: Callable[[], float] = wall_offset_s,
+        self, open_exporter: Callable[[], Any], *, offset_s: Callable[[], float] = wall_offset_s
     ) -> None:
-        self._endpoint = endpoint
+        from opentelemetry import trace
+
         self._offset_s = offset_s
-        # None ends the thread.
-        self._queue: queue.Queue[Lifecycle | None] = queue.Queue(queue_limit)
-        self._thread: Thread | None = None
+        self._write: WriteBehind | None = None
         self._is_closed = False
         self._has_warned = False
-        self.dropped = 0
+        self._has_ended = threading.Event()
+        self._own_exporter = None
+        if isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
+            try:
+                self._own_exporter = open_exporter()
+            except ValueError as error:
+                raise ConfigError(
+                    f"spans cannot be sent: {error}; check the variables OTEL_*, of which "
+                    "OTEL_EXPORTER_OTLP_TRACES_PROTOCOL must be grpc or http/protobuf"
+                ) from None
 
     def put(self, lifecycle: Lifecycle) -> None:
-        """Puts the spans of one request into the queue. Never blocks, and never raises an error."""
-        if self._is_closed:
-            return
-        try:
-            if self._thread is None:
-                self._thread = Thread(self._work, "umbp-spans")
-                self._thread.start()
-            self._queue.put_nowait(lifecycle)
-        except queue.Full:
-            self.dropped += 1
-            self._warn(f"{self._queue.maxsize} requests are waiting already")
-        except RuntimeError as error:
-            # The system cannot start a thread. The next lifecycle tries again.
-            self._thread = None
-            self.dropped += 1
-            self._warn(_one_line(error))
+        """Queues the spans of one request. Never blocks, and never raises an error."""
+        if not self._is_closed:
+            self._try(self._queue, lambda: send(self._tracer, lifecycle, self._offset_s()))
 
     def close(self, timeout_s: float) -> None:
         """Sends the spans in the queue, for at most ``timeout_s``. Idempotent."""
-        self._is_closed = True
-        thread, self._thread = self._thread, None
-        if thread is None or not thread.is_alive():
+        was_closed, self._is_closed = self._is_closed, True
+        if was_closed or self._write is None:
             return
-        give_up_s = time.monotonic() + timeout_s
-        try:
-            self._queue.put(None, timeout=timeout_s)
-        except queue.Full:
-            return
-        thread.join(max(0.0, give_up_s - time.monotonic()))
+        self._try(self._queue, self._end)
+        atexit.unregister(self._write.close)  # It would wait once more, and keep the thread.
+        if not self._has_ended.wait(timeout_s * 0.75) and self._own_exporter is not None:
+            # Its retries would go on, and log. In older releases, this call waits for them.
+            self._try(Thread(self._own_exporter.shutdown, "umbp-spans-end").start)
+        self._has_ended.wait(timeout_s * 0.25)
+        self._write = None
 
-    def _work(self) -> None:
-        """Sends spans until ``close`` is called. The thread runs this method."""
+    @cached_property
+    def _provider(self) -> Any:
+        from opentelemetry import trace
+        from opentelemetry.sdk.trace import TracerProvider
+        from opentelemetry.sdk.trace.export import BatchSpanProcessor
+
+        if self._own_exporter is None:
+            return trace.get_tracer_provider()
+        provider = TracerProvider()
+        provider.add_span_processor(BatchSpanProcessor(self._own_exporter))
+        return provider
+
+    @cached_property
+    def _tracer(self) -> Any:
+        return self._provider.get_tracer("umbp", umbp.__version__)
+
+    def _queue(self, call: Callable[[], None]) -> None:
+        self._write = self._write or WriteBehind(Path("OpenTelemetry"))
+        if not self._write(partial(self._try, call)):
+            self._warn("too many requests are waiting already")
+
+    def _end(self) -> None:
         try:
-            provider, tracer = open_tracer(self._endpoint)
-        except Exception as error:  # The library reads many environment variables.
-            self._is_closed = True
-            self._warn(_one_line(error))
-            return
-        while (lifecycle := self._queue.get()) is not None:
-            try:
-                send(tracer, lifecycle, self._offset_s())
-            except Exception as error:  # Raised by any sampler or processor.
-                self.dropped += 1
-                self._warn(_one_line(error))
+            if self._own_exporter is None:
+                self._provider.force_flush()  # vLLM goes on using it.
+            else:
+                self._provider.shutdown()
+        finally:
+            self._has_ended.set()
+
+    def _try(self, call: Callable[..., object], *arguments: object) -> None:
         try:
-            provider.force_flush()
-        except Exception as error:  # Raised by any exporter.
-            self._warn(_one_line(error))
+            call(*arguments)
+        except Exception as error:  # Raised by any sampler or exporter, or for lack of threads.
+            self._warn(f"{type(error).__name__}: {' '.join(str(error).split())}")
 
     def _warn(self, why: str) -> None:
         if not self._has_warned:
             self._has_warned = True
             logger.warning("spans are lost: %s", why)
-
-
-def open_tracer(endpoint: str) -> "tuple[Any, Tracer]":
-    """Returns this process's tracer provider and a tracer. Creates a provider if there is none.
-
-    A new provider uses gRPC, like vLLM's, unless ``OTEL_EXPORTER_OTLP_TRACES_PROTOCOL`` is
-    ``http/protobuf``.
-    """
-    from opentelemetry import trace
-
-    import umbp
-
-    provider: Any = trace.get_tracer_provider()
-    if isinstance(provider, trace.ProxyTracerProvider):
-        provider = _new_provider(endpoint)
-    return provider, provider.get_tracer("umbp", umbp.__version__)
-
-
-def _new_provider(endpoint: str) -> Any:
-    from opentelemetry.sdk.trace import TracerProvider
-    from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
-
-    exporter: SpanExporter
-    if os.environ.get(_PROTOCOL, "grpc") == "http/protobuf":
-        from opentelemetry.exporter.otlp.proto.http import trace_exporter as over_http
-
-        exporter = over_http.OTLPSpanExporter(endpoint=endpoint)
-    else:
-        from opentelemetry.exporter.otlp.proto.grpc import trace_exporter as over_grpc
-
-        exporter = over_grpc.OTLPSpanExporter(endpoint=endpoint, insecure=True)
-    provider = TracerProvider()
-    provider.add_span_processor(BatchSpanProcessor(exporter))
-    return provider
 
 
 def send(tracer: "Tracer", lifecycle: Lifecycle, offset_s: float) -> None:
@@ -174,10 +155,6 @@ def _start(tracer: "Tracer", span: Span, context: Any, offset_s: float) -> Any:
     if span.error:
         started.set_status(Status(StatusCode.ERROR, span.error))
     return started
-
-
-def _one_line(error: Exception) -> str:
-    return f"{type(error).__name__}: {' '.join(str(error).split())}"
 
 
 def _nanoseconds(at_s: float, offset_s: float) -> int:

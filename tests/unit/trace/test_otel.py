@@ -1,27 +1,29 @@
 # SPDX-License-Identifier: Apache-2.0
 """Spans reach a real OTLP receiver, right and whole; nothing waits for one that is gone or slow."""
 
-import logging
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-pytest.importorskip("opentelemetry.sdk", reason="comes with vLLM")
+pytest.importorskip("vllm")
 
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter
 from otlp_receiver import PATIENCE_S, Receiver, facts, grpc_receiver, http_receiver
+from vllm.tracing.otel import get_span_exporter
 
+from umbp.errors import ConfigError
 from umbp.trace.otel import OtelSpans
 from umbp.trace.spans import Lifecycle, Span, SpanEvent
+from umbp.utils import write_behind
 
 OFFSET_S = 1_000_000.0
+NOWHERE = "http://127.0.0.1:9"  # For tests in which no exporter sends.
 TRACE_ID, PARENT_ID = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
 SAMPLED = {"traceparent": f"00-{TRACE_ID}-{PARENT_ID}-01"}
 NOT_SAMPLED = {"traceparent": f"00-{TRACE_ID}-{PARENT_ID}-00"}
@@ -35,6 +37,16 @@ def no_provider(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name, raising=False)
     # A batch leaves when it is told to, not by its own clock.
     monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "1000000")
+
+
+@pytest.fixture(autouse=True)
+def no_thread_lives_on() -> Iterator[None]:
+    """It would log into a later test."""
+    before = set(threading.enumerate())
+    yield
+    for thread in set(threading.enumerate()) - before:
+        thread.join(PATIENCE_S)
+        assert not thread.is_alive(), thread.name
 
 
 @pytest.fixture(params=["grpc", "http/protobuf"])
@@ -56,8 +68,12 @@ def lifecycle(
     return Lifecycle(whole, headers, [load], state)
 
 
-def opened(endpoint: str, **fields: Any) -> OtelSpans:
-    return OtelSpans(endpoint, offset_s=lambda: OFFSET_S, **fields)
+def opened(endpoint: str) -> OtelSpans:
+    return OtelSpans(lambda: get_span_exporter(endpoint), offset_s=lambda: OFFSET_S)
+
+
+def lost(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [message for message in caplog.messages if message.startswith("spans are lost")]
 
 
 def nanoseconds(at_s: float) -> int:
@@ -109,77 +125,78 @@ def test_a_trace_that_is_not_sampled_stays_so() -> None:
         assert len(receiver.named("umbp.load")) == 1
 
 
+def test_an_unknown_protocol_is_refused_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "http/json")
+    with pytest.raises(ConfigError, match=r"^.*http/json.*PROTOCOL .*grpc or http/protobuf$"):
+        opened(NOWHERE)
+
+
 class Kept(SpanExporter):
+    """Keeps the names of spans. While ``gate`` is not set, it hangs."""
+
     def __init__(self) -> None:
         self.names: list[str] = []
+        self.entered, self.gate = threading.Event(), threading.Event()
+        self.gate.set()
 
     def export(self, spans: Any) -> Any:
+        self.entered.set()
+        self.gate.wait(PATIENCE_S)
         self.names += [span.name for span in spans]
+
+    def shutdown(self) -> None:
+        self.names.append("shut down")
 
 
 @pytest.fixture
-def kept(monkeypatch: pytest.MonkeyPatch) -> Kept:
-    """Names of the spans that the process's own tracer provider gets."""
+def kept(monkeypatch: pytest.MonkeyPatch) -> Iterator[Kept]:
+    """The exporter of the process's own tracer provider."""
     exporter, provider = Kept(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", provider)
-    return exporter
+    yield exporter
+    provider.shutdown()
 
 
-def test_the_provider_of_the_process_is_used_where_there_is_one(kept: Kept) -> None:
-    spans = opened("http://127.0.0.1:9")
+def test_the_provider_of_the_process_is_used_and_stays_open(kept: Kept) -> None:
+    spans = opened(NOWHERE)
     spans.put(lifecycle(SAMPLED))
     spans.close(PATIENCE_S)
     assert kept.names == ["umbp.load", "umbp.request"]
 
 
-def test_a_hanging_exporter_does_not_block_put(caplog: pytest.LogCaptureFixture) -> None:
-    """Once the queue is full, further spans are dropped, with one warning."""
-    entered, release = threading.Event(), threading.Event()
-
-    class Hangs(SpanExporter):
-        def export(self, spans: Any) -> Any:
-            entered.set()
-            release.wait(PATIENCE_S)
-
-    provider = TracerProvider()
-    provider.add_span_processor(SimpleSpanProcessor(Hangs()))
-    with pytest.MonkeyPatch.context() as patched, caplog.at_level(logging.WARNING, "umbp"):
-        patched.setattr(trace, "_TRACER_PROVIDER", provider)
-        spans = opened("http://127.0.0.1:9", queue_limit=4)
-        spans.put(lifecycle(SAMPLED))
-        assert entered.wait(PATIENCE_S)
-        into_queue = spans._queue.put
-
-        def put(item: Any, block: bool = True, timeout: float | None = None) -> None:
-            assert not block
-            into_queue(item, block, timeout)
-
-        patched.setattr(spans._queue, "put", put)
-        for _ in range(10):
-            spans.put(lifecycle(SAMPLED))
-        assert spans.dropped == 6
-        patched.setattr(spans._queue, "put", into_queue)
-        spans.close(0.01)
-        release.set()
-    assert [record.getMessage() for record in caplog.records] == [
-        "spans are lost: 4 requests are waiting already"
-    ]
-
-
-def test_a_receiver_that_is_gone_ends_neither_the_thread_nor_the_caller(
-    caplog: pytest.LogCaptureFixture,
+def test_a_hanging_exporter_blocks_neither_put_nor_close(
+    kept: Kept, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with grpc_receiver() as receiver:
-        endpoint = receiver.endpoint
-    spans = opened(endpoint)
+    """Once the queue is full, further spans are dropped, with one warning."""
+    monkeypatch.setattr(write_behind, "_CALLS_MAX", 4)
+    kept.gate.clear()
+    spans = opened(NOWHERE)
+    for _ in range(10):
+        spans.put(lifecycle(SAMPLED))
+    assert kept.entered.wait(PATIENCE_S)
+    write = spans._write
+    spans.close(0.01)
+    assert kept.names == []
+    kept.gate.set()
+    write.flush(PATIENCE_S)
+    assert kept.names.count("umbp.request") == 4
+    assert len(lost(caplog)) == 1
+
+
+@pytest.mark.parametrize("protocol", ["grpc", "http/protobuf"])
+def test_close_ends_the_retries_for_a_receiver_that_is_gone(
+    protocol: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", protocol)
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "1000")  # Seconds of retries.
+    with grpc_receiver() if protocol == "grpc" else http_receiver() as receiver:
+        spans = opened(receiver.endpoint)
     for _ in range(3):
         spans.put(lifecycle(SAMPLED))
-    begin_s = time.monotonic()
     spans.close(0.2)
-    assert time.monotonic() - begin_s < PATIENCE_S
-    assert spans.dropped == 0
     spans.put(lifecycle(SAMPLED))
+    assert spans._has_ended.wait(PATIENCE_S)
 
 
 def test_a_library_that_raises_costs_spans_and_nothing_else(
@@ -190,46 +207,42 @@ def test_a_library_that_raises_costs_spans_and_nothing_else(
             raise ValueError("no such sampler")
 
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", Broken())
-    spans = opened("http://127.0.0.1:9", queue_limit=2)
-    with caplog.at_level(logging.WARNING, "umbp"):
+    spans = opened(NOWHERE)
+    for _ in range(5):
         spans.put(lifecycle(SAMPLED))
-        thread = spans._thread
-        assert thread is not None
-        thread.join(PATIENCE_S)
-        for _ in range(5):
-            spans.put(lifecycle(SAMPLED))
-        assert spans._queue.qsize() == 1, "spans were queued after the thread had ended"
-        spans.close(PATIENCE_S)
-    assert [record.getMessage() for record in caplog.records] == [
-        "spans are lost: ValueError: no such sampler"
-    ]
+    spans.close(PATIENCE_S)
+    assert lost(caplog) == ["spans are lost: ValueError: no such sampler"]
 
 
-def test_one_lifecycle_that_cannot_be_sent_does_not_end_the_others(kept: Kept) -> None:
-    spans = opened("http://127.0.0.1:9")
+def test_one_lifecycle_that_cannot_be_sent_does_not_end_the_others(
+    kept: Kept, caplog: pytest.LogCaptureFixture
+) -> None:
+    spans = opened(NOWHERE)
     broken = lifecycle(SAMPLED)
     broken.spans[0].events.append(SpanEvent("x", "no number", {}))  # type: ignore[arg-type]
     spans.put(broken)
     spans.put(lifecycle(SAMPLED))
     spans.close(PATIENCE_S)
-    assert spans.dropped == 1
+    assert len(lost(caplog)) == 1
     assert kept.names[-2:] == ["umbp.load", "umbp.request"]
 
 
-def test_a_closed_way_out_takes_nothing_and_closes_again() -> None:
-    spans = opened("http://127.0.0.1:9")
+def test_a_closed_way_out_takes_nothing_and_closes_again(kept: Kept) -> None:
+    before = set(threading.enumerate())
+    spans = opened(NOWHERE)
     spans.close(PATIENCE_S)
     spans.put(lifecycle())
-    assert spans._thread is None
+    assert set(threading.enumerate()) <= before
     spans.close(PATIENCE_S)
+    assert kept.names == []
 
 
-def test_nothing_of_opentelemetry_is_imported_before_a_lifecycle_is_to_be_sent() -> None:
+def test_neither_opentelemetry_nor_vllm_is_imported_without_an_endpoint() -> None:
     script = """
 import sys
 import umbp.trace.otel, umbp.trace.spans
-umbp.trace.otel.OtelSpans("http://127.0.0.1:9").close(1.0)
-print([name for name in sys.modules if name.startswith("opentelemetry.")])
+umbp.trace.otel.open_spans(None)
+print([name for name in sys.modules if name.startswith(("opentelemetry.", "vllm"))])
 """
     done = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True
