@@ -32,7 +32,7 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 
-from lab.sim.cache_groups import Layer, project
+from lab.cache_groups import Layer, project
 from lab.sim.workers import runner_output
 
 BLOCK_TOKENS = 16

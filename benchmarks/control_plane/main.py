@@ -29,7 +29,7 @@ from benchmarks.control_plane.ours import Umbp, UmbpInProcess, UmbpOnSockets
 from benchmarks.control_plane.peers import PEERS, InTree, SimpleCpu, usable
 from benchmarks.control_plane.report import Judged, bars, ratio, table
 from benchmarks.control_plane.waiting_hit import KINDS, measure_waiting_hits, name_of
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 SHORT, MIDDLE, LONG = 8_192, 32_768, 131_072
 GROWTH_MAX = 18.0

@@ -19,7 +19,7 @@ from unittest import mock
 import torch
 
 from benchmarks.control_plane.engine import BLOCK_TOKENS
-from lab.sim.cache_groups import Layer
+from lab.cache_groups import Layer
 from umbp.backends.base import KVMemory
 from umbp.backends.copying import device, device_layers, gather, streams, triton_rows, triton_tiles
 from umbp.backends.host import pool

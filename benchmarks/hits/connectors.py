@@ -19,7 +19,7 @@ from benchmarks.control_plane.engine import BLOCK_TOKENS, Connector, PlaneEngine
 from benchmarks.control_plane.ours import UmbpInProcess
 from benchmarks.control_plane.peers import CHUNK_BYTES, Offloading, Played, SimpleCpu
 from benchmarks.hits import plain_pool
-from lab.sim.cache_groups import Layer
+from lab.cache_groups import Layer
 from umbp.backends.cache.disk import tier
 from umbp.backends.cache.disk.writer import Writer
 from umbp.connector.scheduler import resets

@@ -18,13 +18,13 @@ from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.outputs import DraftTokenIds
 from vllm.v1.request import RequestStatus
 
+from lab.releases import recover, scheduler_class, supported_arguments, vllm_is_before
 from lab.sim.adapters import AdapterReader
 from lab.sim.audit import Audit
 from lab.sim.drafts import Verifier
 from lab.sim.faults import StepFailure
 from lab.sim.memory import OracleError, Work
 from lab.sim.options import ModelKind
-from lab.sim.releases import recover, scheduler_class, supported_arguments, vllm_is_before
 from lab.sim.requests import EncodedRequest, RequestId, SimRequest, media_in
 from lab.sim.sibling import part_of
 from lab.sim.site import SimSite, SimWorld, building_at

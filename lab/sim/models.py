@@ -31,13 +31,13 @@ from vllm.v1.core.kv_cache_utils import (
 )
 from vllm.v1.structured_output import StructuredOutputManager
 
-from lab.sim.cache_groups import Layer, cache_config, project, scheduler_config
+from lab.cache_groups import Layer, cache_config, project, scheduler_config
+from lab.releases import align_recurrent_state
 from lab.sim.options import MAX_TOKENS as MAX_TOKENS
 from lab.sim.options import EngineOptions as EngineOptions
 from lab.sim.options import ModelKind as ModelKind
 from lab.sim.options import Sibling as Sibling
 from lab.sim.ranks import SimRank, place_ranks
-from lab.sim.releases import align_recurrent_state
 from umbp.connector.vllm_compat.dry_run import PlannedPPRank
 
 MAX_TOKENS_LIMIT: Final = 4096

@@ -10,8 +10,8 @@ from typing import Any
 import attrs
 from vllm.v1.kv_cache_interface import MambaSpec, MLAAttentionSpec
 
+from lab.releases import vllm_is_before
 from lab.sim.options import EngineOptions
-from lab.sim.releases import vllm_is_before
 from umbp.connector.vllm_compat.dry_run import PlannedPPRank
 
 _IS_OLD = vllm_is_before(0, 35)

@@ -13,12 +13,12 @@ from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorRole
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 
+from lab.releases import supported_arguments, vllm_is_before
 from lab.sim.drafts import LateStates
 from lab.sim.faults import StepFailure
 from lab.sim.layers import DRAFTER, LAYERS, PASS_KINDS
 from lab.sim.memory import OracleError, RankMemory, Work
 from lab.sim.polling import PendingResults, join, transfer_results
-from lab.sim.releases import supported_arguments, vllm_is_before
 from lab.sim.sibling import SiblingLoad, SiblingMetadata, part_of
 from lab.sim.site import SimSite
 from lab.sim.tables import WorkerTables

@@ -38,8 +38,8 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 
-from lab.sim.cache_groups import Layer, cache_config
-from lab.sim.releases import supported_arguments
+from lab.cache_groups import Layer, cache_config
+from lab.releases import supported_arguments
 from lab.sim.workers import runner_output
 from umbp.backends.lookup.server import LookupServer
 from umbp.connector.kv.layout import kv_memory

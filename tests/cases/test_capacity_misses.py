@@ -16,10 +16,10 @@ from sim_resets import checked_reset
 from soak.models import plan_of
 from soak.scenario import ROOMY, has_one_group
 
+from lab.releases import vllm_is_before
 from lab.sim.engine import SimEngine
 from lab.sim.faults import FaultPlan, LookupFault, TransferFault
 from lab.sim.models import EngineOptions, ModelKind, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.site import SimWorld
 from umbp.connector.kv.kinds import has_state
 from umbp.connector.reporting.metric_table import CAUSES, COUNTED, prefilled

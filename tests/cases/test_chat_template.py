@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 from test_embeddings import OLD_NAME, OTHER, UMBP, configure, several  # noqa: F401
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 pytestmark = pytest.mark.skipif(vllm_is_before(0, 36), reason="every server takes the ids")
 

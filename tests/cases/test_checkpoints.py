@@ -5,8 +5,8 @@ import pytest
 from partial_restores import check_partial_restores, serve
 from test_gpu_blocks import start, text
 
+from lab.releases import vllm_is_before
 from lab.sim.models import ModelKind
-from lab.sim.releases import vllm_is_before
 
 pytestmark = [
     pytest.mark.usefixtures("quiet_simulation"),

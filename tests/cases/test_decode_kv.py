@@ -10,9 +10,9 @@ import pytest
 from agent_waves import PAGE_BYTES
 from waiting import until
 
+from lab.releases import vllm_is_before
 from lab.sim.engine import SimEngine
 from lab.sim.models import EngineOptions, ModelKind, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.site import SimWorld
 from umbp.fsm import LeaseState
 from umbp.keys import PREFIX_BYTES

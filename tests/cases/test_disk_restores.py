@@ -8,10 +8,10 @@ import managers
 import pytest
 from waiting import until
 
+from lab.releases import vllm_is_before
 from lab.sim.engine import SimEngine
 from lab.sim.faults import FaultPlan
 from lab.sim.models import EngineOptions, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.site import SimWorld
 from umbp.backends.base import WorkerSite
 from umbp.backends.cache.prefetch import Prefetcher

@@ -7,7 +7,7 @@ import pytest
 from vllm.config import CacheConfig, SchedulerConfig
 
 from benchmarks.hits.judge.flags import DRAWN, EXCUSED, SIZED
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 pytestmark = pytest.mark.skipif(vllm_is_before(0, 36), reason="the judge needs vLLM 0.36")
 

@@ -9,10 +9,10 @@ from unittest import mock
 
 import pytest
 
+from lab.releases import hybrid_may_run_ahead, vllm_is_before
 from lab.sim.engine import SimEngine
 from lab.sim.faults import FaultPlan, StepFailure, TransferFault
 from lab.sim.models import EngineOptions, ModelKind, Sibling, sim_model
-from lab.sim.releases import hybrid_may_run_ahead, vllm_is_before
 from lab.sim.site import SimWorld
 from umbp.errors import UsageError
 from umbp.keys import PREFIX_BYTES

@@ -9,10 +9,10 @@ import managers
 import pytest
 from partial_restores import check_partial_restores, drop_stored_attention, keep_attention, serve
 
+from lab.releases import vllm_is_before
 from lab.sim.engine import SimEngine
 from lab.sim.faults import TransferFault
 from lab.sim.models import EngineOptions, ModelKind, Sibling, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.sibling import SiblingConnector, part_of
 from lab.sim.site import SimWorld
 from umbp.keys import split_prefix

@@ -9,9 +9,9 @@ from soak.engine import ScenarioEngine, open_world
 from soak.models import model_of
 from soak.scenario import Scenario
 
+from lab.releases import vllm_is_before
 from lab.sim.models import EngineOptions
 from lab.sim.options import Sibling
-from lab.sim.releases import vllm_is_before
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

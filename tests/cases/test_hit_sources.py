@@ -4,7 +4,7 @@
 import pytest
 from scheduler_rig import MakeRig
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp.backends.memory import MemoryBackend
 
 pytestmark = pytest.mark.skipif(

@@ -7,7 +7,7 @@ import attrs
 import pytest
 from hybrid_queue import BLOCK_TOKENS, Chats, open_engine, play
 
-from lab.sim.releases import hybrid_may_run_ahead
+from lab.releases import hybrid_may_run_ahead
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

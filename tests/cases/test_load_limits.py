@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from scheduler_rig import BLOCK_TOKENS, MakeRig, Rig
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 pytestmark = pytest.mark.skipif(vllm_is_before(0, 34), reason="vLLM before 0.34 limits no loads")
 

@@ -22,10 +22,10 @@ from soak.models import plans_folder
 from soak.runner import calm_down, run
 from soak.scenario import Action, ActionKind, Feature, Scenario
 
-from lab.sim.cache_groups import scheduler_config
+from lab.cache_groups import scheduler_config
+from lab.releases import vllm_is_before
 from lab.sim.engine import SimEngine
 from lab.sim.models import EngineOptions, ModelKind, Sibling, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.site import SimWorld
 from umbp.backends.standalone import StandaloneBackend, StandaloneOptions
 from umbp.connector.kv.kinds import sparse_groups

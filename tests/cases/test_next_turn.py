@@ -5,9 +5,9 @@ import itertools
 
 import pytest
 
+from lab.releases import hybrid_may_run_ahead, vllm_is_before
 from lab.sim.engine import STEP_S, SimEngine
 from lab.sim.models import EngineOptions, ModelKind, sim_model
-from lab.sim.releases import hybrid_may_run_ahead, vllm_is_before
 from lab.sim.site import SimWorld
 from umbp.connector.vllm_compat import kept_state
 

@@ -8,10 +8,10 @@ import pytest
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import RequestStatus
 
+from lab.releases import vllm_is_before
 from lab.sim.engine import SimEngine
 from lab.sim.faults import CALM, TransferFault
 from lab.sim.models import EngineOptions, Sibling, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.sibling import SiblingConnector
 from lab.sim.site import SimWorld
 

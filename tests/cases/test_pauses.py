@@ -7,9 +7,9 @@ from scheduler_rig import STEPS_MAX
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.engine.core import EngineCore, EngineCoreProc, EngineShutdownState
 
+from lab.releases import vllm_is_before
 from lab.sim.engine import SimEngine
 from lab.sim.models import EngineOptions, ModelKind, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.site import SimWorld
 from umbp.connector.vllm_compat import pauses
 from umbp.fsm import LeaseState

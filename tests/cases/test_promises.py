@@ -12,10 +12,10 @@ from soak.promises import StoreWaitsEnd
 from soak.runner import WATCHERS
 from soak.scenario import Scenario
 
+from lab.releases import hybrid_may_run_ahead, vllm_is_before
 from lab.sim.adapters import adapter_request
 from lab.sim.faults import TransferFault
 from lab.sim.models import EngineOptions, ModelKind
-from lab.sim.releases import hybrid_may_run_ahead, vllm_is_before
 from umbp.connector.scheduler import facts
 from umbp.connector.vllm_compat.local_hits import LocalHits
 from umbp.fsm import LeasePart, LossFound, Wait

@@ -11,10 +11,10 @@ from held_pool import PATIENCE_S
 from scheduler_rig import BLOCK_TOKENS
 from vllm.config.lora import LoRAConfig
 
+from lab.releases import vllm_is_before
 from lab.sim.engine import SimEngine
 from lab.sim.faults import FaultPlan
 from lab.sim.models import EngineOptions, ModelKind, Sibling, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.site import SimWorld
 from umbp.fsm import Wait
 

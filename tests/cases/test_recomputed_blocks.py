@@ -5,9 +5,9 @@ from unittest import mock
 
 import pytest
 
+from lab.releases import vllm_is_before
 from lab.sim.engine import SimEngine
 from lab.sim.models import EngineOptions, Sibling, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.site import SimWorld
 
 

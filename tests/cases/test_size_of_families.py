@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from fake_host import FakeHost
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.doctor.model_sizes import model_sizes
 from umbp.doctor.plan import read_plan

@@ -11,7 +11,7 @@ from scheduler_rig import Engine
 from vllm.distributed.kv_transfer import kv_transfer_state
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp.connector.connector import UMBPConnector
 
 pytestmark = pytest.mark.skipif(

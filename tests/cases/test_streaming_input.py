@@ -13,9 +13,9 @@ from bare_scheduler import BareScheduler
 from scheduler_rig import BLOCK_TOKENS
 from vllm.v1.request import RequestStatus
 
+from lab.releases import vllm_is_before
 from lab.sim.engine import SimEngine
 from lab.sim.models import EngineOptions, ModelKind, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.site import SimWorld
 from lab.sim.text import text_of
 from umbp.connector.vllm_compat import streaming

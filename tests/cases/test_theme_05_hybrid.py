@@ -13,7 +13,7 @@ from connector.group_bench import HASHES, config_of, find, full, make_manager, s
 from connector.namespace_bench import RUNNER
 from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
-from lab.sim.cache_groups import Layer
+from lab.cache_groups import Layer
 from umbp.backends.cache.manager import LocalManager
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.kv.hits import GroupsHit

@@ -10,7 +10,7 @@ from connector.group_bench import config_of
 from lookup_ranks import NAMESPACE, Rank, blocks_of, make_question, one_answer, serving
 from vllm.config import ParallelConfig
 
-from lab.sim.cache_groups import Layer
+from lab.cache_groups import Layer
 from umbp.backends.lookup.client import SocketLookupClient
 from umbp.backends.lookup.sockets import claim, socket_path
 from umbp.backends.memory import MemoryBackend, MemoryOptions

@@ -17,13 +17,13 @@ from sim_families import family_model
 from soak.models import plan_of
 from vllm.v1 import kv_cache_interface as interface
 
+from lab.cache_groups import Layer
+from lab.releases import hybrid_may_run_ahead, vllm_is_before
 from lab.sim import models
-from lab.sim.cache_groups import Layer
 from lab.sim.engine import SimEngine
 from lab.sim.faults import CALM, FaultPlan, TransferFault
 from lab.sim.memory import OracleError
 from lab.sim.models import EngineOptions, ModelKind, Sibling, sim_model
-from lab.sim.releases import hybrid_may_run_ahead, vllm_is_before
 from lab.sim.site import SimWorld
 from umbp.connector.kv.pool_sizes import finer_unit
 from umbp.errors import ConfigError

@@ -11,8 +11,8 @@ import pytest
 from bare_scheduler import BareScheduler
 from vllm.v1.outputs import KVConnectorOutput
 
+from lab.releases import vllm_is_before
 from lab.sim.models import EngineOptions, ModelKind, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.workers import runner_output
 from umbp.connector.vllm_compat.engine import preempts_failed_loads
 

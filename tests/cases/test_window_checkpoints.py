@@ -12,10 +12,10 @@ import pytest
 from partial_restores import serve
 from vllm.v1.core.sched import scheduler
 
+from lab.releases import vllm_is_before
 from lab.sim import models
 from lab.sim.engine import SimEngine
 from lab.sim.models import EngineOptions, ModelKind, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.site import SimWorld
 from umbp.keys import split_prefix
 

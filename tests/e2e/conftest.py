@@ -14,7 +14,7 @@ from engine import EngineSettings
 from engine_process import EngineError, EngineProcess, Engines, load_mori
 from hybrids import HYBRIDS, MORE_HYBRIDS, Hybrid
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 pytest.register_assert_rewrite("served_checks")
 

@@ -213,7 +213,7 @@ class Engine:
 
     def fail_step(self) -> None:
         """Runs a step that leaves wrong KV and fails. vLLM recovers, and aborts all requests."""
-        from lab.sim.releases import recover
+        from lab.releases import recover
 
         core = self._client.engine_core
         output = self.scheduler.schedule()

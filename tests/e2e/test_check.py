@@ -10,7 +10,7 @@ from served_cpu import on_a_cpu
 from served_models import checkpoint
 from tiny_models import LLAMA, QWEN_NEXT
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp.cli.main import main
 
 pytestmark = [

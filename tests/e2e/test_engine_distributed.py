@@ -19,7 +19,7 @@ from hybrids import QWEN
 from masters import Master
 from waiting import until
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp.connector.reports import WorkerReports
 
 pytestmark = pytest.mark.mori

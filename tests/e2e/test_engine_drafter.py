@@ -7,7 +7,7 @@ from random_model import make_model
 from test_engine_points import WINDOW_ROOM, computed, restored
 from tiny_models import LLAMA
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 pytestmark = pytest.mark.xslow
 

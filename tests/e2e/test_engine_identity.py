@@ -19,7 +19,7 @@ from model_changes import (
 from random_model import make_model
 from tiny_models import CONFIGS
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 pytestmark = pytest.mark.xslow
 

@@ -10,7 +10,7 @@ from model_changes import log_start_line
 from old_releases import commit_of
 
 from benchmarks.hits.judge.versions import unpack_package
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp import __version__
 from umbp.cli.main import main
 from umbp.errors import ConfigError

@@ -10,7 +10,7 @@ import pytest
 from engine import EngineSettings, prompt
 from hybrids import admitting, has_no_transfers
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 pytestmark = pytest.mark.xslow
 

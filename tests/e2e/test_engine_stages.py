@@ -11,7 +11,7 @@ from masters import Master
 from model_changes import change_tensor, scale_first_norm
 from test_engine_mori_pools import server_options  # noqa: F401 - a fixture
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 pytestmark = pytest.mark.xslow
 

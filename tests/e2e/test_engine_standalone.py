@@ -17,7 +17,7 @@ from engine_process import EngineProcess, Engines
 from hybrids import QWEN
 from waiting import until
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp.backends.mori.server.address import ServerAddress, parse_address
 
 pytestmark = pytest.mark.mori

@@ -6,7 +6,7 @@ from engine import ANSWER_TOKENS, EngineSettings, full_blocks, prompt
 from engine_process import schedule_asynchronously
 from hybrids import LFM
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 
 def stream(engine, name, pieces, **sampling):

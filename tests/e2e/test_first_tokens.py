@@ -6,7 +6,7 @@ from engine import EngineSettings, full_blocks, prompt
 from engine_process import schedule_asynchronously
 from model_changes import write_adapter
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 pytestmark = pytest.mark.xslow
 

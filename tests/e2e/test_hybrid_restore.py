@@ -15,7 +15,7 @@ from engine import Engine, EngineSettings, prompt
 from engine_process import EngineProcess
 from hybrids import HYBRIDS, MORE_HYBRIDS, WITH_FULL_ATTENTION, Hybrid, cached_answer
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp.connector.vllm_compat import tokens_per_block
 
 pytestmark = pytest.mark.slow

@@ -6,7 +6,7 @@ from engine import full_blocks, prompt
 from moriio_pair import Pair, held
 from network import require_hosts
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 pytestmark = [
     pytest.mark.mori,

@@ -33,7 +33,7 @@ from waiting import until
 from benchmarks.serve import rounds, split
 from benchmarks.serve.cases import prompts
 from benchmarks.serve.client import connected
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 pytestmark = [
     pytest.mark.slow,

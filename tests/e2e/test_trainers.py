@@ -7,7 +7,7 @@ from engine import Engine, EngineSettings, full_blocks, prompt
 from engine_process import EngineError
 from model_changes import scale_first_norm, write_adapter
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 pytestmark = pytest.mark.xslow
 

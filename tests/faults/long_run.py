@@ -26,11 +26,11 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))
 import containers
 from sim_resets import checked_reset
 
+from lab.releases import hybrid_may_run_ahead
 from lab.sim import quiet
 from lab.sim.engine import SimEngine
 from lab.sim.memory import PAGE_BYTES
 from lab.sim.models import EngineOptions, ModelKind, sim_model
-from lab.sim.releases import hybrid_may_run_ahead
 from lab.sim.site import SimWorld
 from umbp.backends.cache.disk.tier import DiskTier
 from umbp.fsm import Wait, limits

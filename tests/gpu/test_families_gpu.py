@@ -16,7 +16,7 @@ import torch
 from family_engine import ENVIRONMENT, distance, run_trials
 from family_models import FAMILIES
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 pytestmark = [
     pytest.mark.gpu,

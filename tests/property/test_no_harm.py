@@ -11,9 +11,9 @@ from soak.runner import check
 from soak.scenario import Scenario
 from soak.traffic import TOKENS_MAX, WHOLE_PROMPTS, Traffic
 
+from lab.releases import vllm_is_before
 from lab.sim.memory import OracleError
 from lab.sim.models import EngineOptions, ModelKind
-from lab.sim.releases import vllm_is_before
 from umbp.connector.kv.groups import GroupRules
 
 pytestmark = [

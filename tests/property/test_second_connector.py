@@ -21,10 +21,10 @@ from soak.runner import run
 from soak.scenario import Scenario
 from soak.watcher import Watcher
 
+from lab.releases import vllm_is_before
 from lab.sim.engine import SimEngine
 from lab.sim.faults import FaultPlan
 from lab.sim.models import EngineOptions, ModelKind, Sibling, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.sibling import SiblingConnector, part_of
 from lab.sim.site import SimWorld
 

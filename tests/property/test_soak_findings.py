@@ -12,8 +12,8 @@ from soak.runner import calm_down, check
 from soak.scenario import Scenario
 from soak.traffic import Traffic
 
+from lab.releases import hybrid_may_run_ahead, vllm_is_before
 from lab.sim.models import EngineOptions, ModelKind, Sibling, sim_model
-from lab.sim.releases import hybrid_may_run_ahead, vllm_is_before
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_simulation")]
 compares = pytest.mark.skipif(vllm_is_before(0, 35), reason="the measures model the queue of 0.35")

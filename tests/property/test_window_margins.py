@@ -6,9 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from sim_scenarios import LAZY_MAX_TOKENS, answer, restored, some_examples
 
+from lab.releases import vllm_is_before
 from lab.sim.engine import SimEngine
 from lab.sim.models import EngineOptions, ModelKind, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")

@@ -42,7 +42,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     logging.disable()  # Planned faults would fill the screen.
     import vllm
 
-    from lab.sim.releases import vllm_is_before
+    from lab.releases import vllm_is_before
     from soak.campaign import Campaign
     from soak.models import plans_folder
     from soak.pairs import all_pairs

@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple
 
 import attrs
 
+from lab.releases import hybrid_may_run_ahead, vllm_is_before
 from lab.sim.memory import PAGE_BYTES
 from lab.sim.models import EngineOptions, ModelKind, Sibling
-from lab.sim.releases import hybrid_may_run_ahead, vllm_is_before
 from soak.actions import is_on
 from soak.models import FAMILIES, cache_config_of, plan_of, request_blocks, why_impossible
 from soak.scenario import FAULTS, HARMLESS, ROOMY, Action, ActionKind, Feature, Scenario

@@ -17,9 +17,9 @@ import attrs
 import families
 from sim_families import family_model
 
-from lab.sim.cache_groups import project
+from lab.cache_groups import project
+from lab.releases import hybrid_may_run_ahead, vllm_is_before
 from lab.sim.models import EngineOptions, ModelKind, SimModel, sim_model, vllm_configs
-from lab.sim.releases import hybrid_may_run_ahead, vllm_is_before
 from soak.scenario import ROOMY, Scenario
 from umbp.connector.vllm_compat import blocks_of_longest_request, dry_run, pretend_gpu
 from umbp.connector.vllm_compat.dry_run import PlannedPPRank

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import attrs
 
+from lab.releases import vllm_is_before
 from lab.sim.options import EngineOptions, ModelKind
-from lab.sim.releases import vllm_is_before
 from soak.generator import draw, draw_actions, with_pauses
 from soak.models import FAMILIES, request_blocks, why_impossible
 from soak.scenario import FAULTS, ROOMY, Action, ActionKind, Feature, Scenario

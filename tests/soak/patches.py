@@ -10,7 +10,7 @@ from unittest import mock
 
 from vllm.v1.core.sched.scheduler import Scheduler
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from soak.alone import reserving_requests
 from umbp.connector import connector, vllm_compat
 from umbp.connector.kv.groups import GroupRules

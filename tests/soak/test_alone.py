@@ -5,10 +5,10 @@ from unittest import mock
 
 import pytest
 
+from lab.releases import vllm_is_before
 from lab.sim.engine import NoProgress
 from lab.sim.memory import OracleError
 from lab.sim.models import EngineOptions, ModelKind
-from lab.sim.releases import vllm_is_before
 from soak import harm_bounds
 from soak.engine import ScenarioEngine, open_world
 from soak.harm_runs import VllmHangs, run

@@ -6,9 +6,9 @@ from collections import Counter
 import attrs
 import pytest
 
+from lab.releases import vllm_is_before
 from lab.sim.engine import NoProgress
 from lab.sim.models import EngineOptions, ModelKind, Sibling
-from lab.sim.releases import vllm_is_before
 from soak.actions import apply
 from soak.engine import ScenarioEngine, open_world
 from soak.generator import ACTIONS, draw, draw_comparison, draw_lossless, draw_rare

@@ -10,7 +10,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from soak import reads, undrawn
 from soak.engines.scenario import ACTIONS
 from soak.models import model_of, why_impossible

@@ -7,7 +7,7 @@ from collections import Counter
 from multiprocessing.connection import Connection
 from typing import Final, NamedTuple
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from soak.findings import Finding, attempt
 from soak.generator import draw, draw_comparison, draw_lossless, draw_rare, with_fewer_hangs
 from soak.pairs import draw_pairs, name_of_pair, pairs_of, with_chats, with_traits

@@ -7,7 +7,7 @@ from benchmarks.serve.engines import KINDS, LMCACHE, NO_CONNECTOR, Engine, Pool
 from benchmarks.serve.main import make_parser
 from benchmarks.serve.plan import plan
 from benchmarks.serve.servers import flags
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 pytestmark = pytest.mark.xslow
 

@@ -17,7 +17,7 @@ from benchmarks.common.lmcache_shim import old_vllm_names
 from benchmarks.hits import main as hits
 from benchmarks.hits.clock import results
 from benchmarks.serve import main as serve
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 
@@ -94,7 +94,7 @@ def test_lmcache_starts_and_restores_behind_vllm_serve(tmp_path):
 @pytest.mark.slow
 @pytest.mark.skipif(vllm_is_before(0, 35), reason="LMCache needs no shim before vLLM 0.35")
 def test_the_shim_gives_a_group_its_old_spec_only_while_it_is_open():
-    from lab.sim.cache_groups import Layer
+    from lab.cache_groups import Layer
 
     group = Layer(16, sliding_window=128).group("layer")
     with old_vllm_names():

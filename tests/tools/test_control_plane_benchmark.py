@@ -11,7 +11,7 @@ from typing import Any
 import attrs
 import pytest
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 pytestmark = pytest.mark.xslow
 

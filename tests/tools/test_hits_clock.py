@@ -16,7 +16,7 @@ from benchmarks.hits.clock.results import Key, Result
 from benchmarks.hits.clock.times import TIMES
 from benchmarks.hits.main import main
 from benchmarks.hits.trace import Turn
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 HEADER = "stream,time_s,duration_s,input,output,back,shared\n"
 LLAMA = TIMES["llama"]

@@ -17,7 +17,7 @@ from benchmarks.hits.judge.setups import BACKENDS, draw_setup
 from benchmarks.hits.judge.verdict import ClassFigures, Figures, Gap, Key, Outcome
 from benchmarks.hits.judge.versions import commit_of, last_release
 from benchmarks.hits.random_traffic import length
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp.errors import ConfigError
 
 ROOT = Path(__file__).parents[2]

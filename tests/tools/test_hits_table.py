@@ -13,7 +13,7 @@ from benchmarks.hits.main import main
 from benchmarks.hits.rows import LOST_RATIO, ratio, read_rows, write_runs
 from benchmarks.hits.trace import Row
 from benchmarks.hits.traffic import TRAFFIC, Writer
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = [pytest.mark.xslow, pytest.mark.shared]

@@ -169,6 +169,6 @@ def test_no_turn_is_no_lead_over_no_turn():
 @pytest.mark.xslow
 def test_the_peer_gets_the_window_where_vllm_has_it():
     pytest.importorskip("vllm")
-    from lab.sim.releases import vllm_is_before
+    from lab.releases import vllm_is_before
 
     assert engines.is_installed(WINDOWED) is not vllm_is_before(0, 34)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.hits.size_oracle import Deployment, Judged, main
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 ROOT = Path(__file__).parents[2]
 

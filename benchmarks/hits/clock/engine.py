@@ -22,7 +22,7 @@ from benchmarks.hits.clock.jobs import Blocks, Job
 from benchmarks.hits.clock.times import Times
 from benchmarks.hits.connectors import Counted
 from benchmarks.hits.reports import Report, take_due
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from lab.sim.workers import runner_output
 
 _EMPTY_STEP_S: Final = 0.001

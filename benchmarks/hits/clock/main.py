@@ -26,7 +26,7 @@ from benchmarks.hits.clock.jobs import Figures
 from benchmarks.hits.clock.results import Key, Result
 from benchmarks.hits.clock.times import TIMES
 from benchmarks.hits.trace import Row, Traffic, read_streams
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from benchmarks.hits.clock.jobs import Blocks
 from benchmarks.hits.connectors import Counted
 from benchmarks.hits.engine import FamilyEngine, Hashes
 from benchmarks.hits.families import FAMILIES, Config, Family, Scale, plan
-from lab.sim.cache_groups import Layer
+from lab.cache_groups import Layer
 
 ROOM_TOKENS: Final = 2048
 """vLLM's ``max_model_len`` is this much longer than the longest context."""

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from soak.engines import held_copies, plugins
 from soak.engines.actions import Operator
 from soak.engines.answers import Judges

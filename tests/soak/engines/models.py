@@ -10,7 +10,7 @@ import attrs
 import tiny_models
 from hybrids import QWEN
 
-from lab.sim.releases import hybrid_may_run_ahead
+from lab.releases import hybrid_may_run_ahead
 from umbp.cli.random_model import make_model
 
 MAX_TOKENS: Final = 1024

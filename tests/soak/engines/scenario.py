@@ -8,7 +8,7 @@ from typing import Final
 
 import attrs
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from soak.engines.models import MODELS
 
 _MODELS: Final = ("plain", "adapters", "windows", "plain", "adapters", "mamba", "delta nets")

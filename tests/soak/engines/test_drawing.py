@@ -10,7 +10,7 @@ from itertools import pairwise
 import pytest
 from waiting import until
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from soak.engines import ctrl_c, held_copies, sick_calls
 from soak.engines.actions import Operator
 from soak.engines.fleet import Fleet

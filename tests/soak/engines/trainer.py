@@ -13,7 +13,7 @@ from typing import Final
 
 import attrs
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from soak.engines.answers import text
 from soak.engines.findings import REFUSED_RESET, SOAK_ERROR, Finding
 from soak.engines.interface import Request

@@ -7,7 +7,7 @@ from typing import Final
 
 import attrs
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from soak.engines.answers import text
 from soak.engines.interface import Request
 from soak.engines.models import BATCH, Model

@@ -17,8 +17,8 @@ from vllm.v1.core.block_pool import BlockPool
 from vllm.v1.core.kv_cache_manager import KVCacheManager
 from vllm.v1.request import Request
 
-from lab.sim.cache_groups import Layer, cache_config
-from lab.sim.releases import vllm_is_before
+from lab.cache_groups import Layer, cache_config
+from lab.releases import vllm_is_before
 from umbp.backends.base import EpochSource, LookupAnswer, LookupClient, LookupQuestion
 from umbp.connector.kv.groups import GroupRules
 from umbp.errors import BackendError

@@ -9,8 +9,8 @@ import numpy as np
 from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.core.kv_cache_manager import KVCacheManager
 
-from lab.sim.cache_groups import Layer, cache_config
-from lab.sim.releases import vllm_is_before
+from lab.cache_groups import Layer, cache_config
+from lab.releases import vllm_is_before
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.kv.hits import Group, Hit
 from umbp.connector.vllm_compat import group_kind, layer_specs

@@ -8,7 +8,7 @@ import torch
 from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.core import single_type_kv_cache_manager as managers
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 
 from .group_bench import full, spec_of, state
 

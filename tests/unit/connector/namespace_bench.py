@@ -4,7 +4,7 @@
 import types
 from typing import Any
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp.connector.identity.namespace import digest, manifest
 
 HAS_TWO_RUNNERS = vllm_is_before(0, 34)
@@ -55,7 +55,7 @@ def engine_config() -> Any:
 
 def engine() -> tuple[Any, Any]:
     """``engine_config``, and a ``KVCacheConfig`` with one group of two layers."""
-    from lab.sim.cache_groups import Layer, cache_config  # It imports vLLM, which takes seconds.
+    from lab.cache_groups import Layer, cache_config  # It imports vLLM, which takes seconds.
 
     kv_cache_config = cache_config(8, [Layer(16).group("l0", "l1")])
     kv_cache_config.kv_cache_layout = "LBHNC"

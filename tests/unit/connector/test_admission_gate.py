@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from lab.sim.cache_groups import Layer
+from lab.cache_groups import Layer
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.scheduler.facts import missing_blocks, needed_blocks
 

@@ -15,8 +15,8 @@ import numpy as np
 import pytest
 import torch
 
-from lab.sim.cache_groups import Layer, cache_config
-from lab.sim.releases import vllm_is_before
+from lab.cache_groups import Layer, cache_config
+from lab.releases import vllm_is_before
 from umbp.backends.copying.device import DeviceCopier
 from umbp.connector.kv.layout import kv_memory
 

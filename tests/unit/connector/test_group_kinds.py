@@ -9,7 +9,7 @@ from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.core.kv_cache_manager import KVCacheManager
 
-from lab.sim.cache_groups import cache_config
+from lab.cache_groups import cache_config
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.kv.kinds import has_state
 from umbp.connector.vllm_compat import group_kind, is_cacheable, why_not_storable

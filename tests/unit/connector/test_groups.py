@@ -8,7 +8,7 @@ from typing import Any
 import attrs
 import pytest
 
-from lab.sim.cache_groups import Layer
+from lab.cache_groups import Layer
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.kv.hits import GroupsHit, Hit, RunHit
 from umbp.connector.kv.kinds import sparse_groups

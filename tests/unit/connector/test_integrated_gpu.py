@@ -17,10 +17,10 @@ from vllm.config import KVTransferConfig
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.platforms import current_platform
 
-from lab.sim.cache_groups import Layer, cache_config
+from lab.cache_groups import Layer, cache_config
+from lab.releases import vllm_is_before
 from lab.sim.models import vllm_configs
 from lab.sim.options import EngineOptions
-from lab.sim.releases import vllm_is_before
 from umbp.backends.host.limits import NO_ROOM, memory_limits
 from umbp.cli.main import main
 from umbp.connector.connector import UMBPConnector

@@ -9,7 +9,7 @@ import torch
 from vllm.config import CompilationConfig, KVTransferConfig, VllmConfig
 from vllm.platforms import current_platform
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp.backends.base import KVCacheAccess
 from umbp.connector.connector import UMBPConnector
 from umbp.connector.start.config import kv_cache_access, read_options

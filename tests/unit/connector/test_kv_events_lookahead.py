@@ -12,7 +12,7 @@ from vllm.v1.core.block_pool import BlockPool
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.request import Request
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp.connector.metadata import WorkerMetadata
 from umbp.connector.reporting.kv_events import EventGroup, KVEvents
 from umbp.fsm import LeaseKind, LeasePart, RequestContext, TransferLease

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from lab.sim.cache_groups import Layer, cache_config
+from lab.cache_groups import Layer, cache_config
 from umbp.connector.kv.layout import kv_memory
 from umbp.errors import ConfigError
 

@@ -9,8 +9,8 @@ import pytest
 from vllm.v1.core.block_pool import BlockPool
 from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
-from lab.sim.cache_groups import Layer, cache_config
-from lab.sim.releases import vllm_is_before
+from lab.cache_groups import Layer, cache_config
+from lab.releases import vllm_is_before
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.retention.lazy import LazyStores, pin_budget, step_blocks
 from umbp.fsm import (

@@ -5,8 +5,8 @@ import pytest
 from vllm.sampling_params import SamplingParams
 from vllm.v1.request import Request
 
-from lab.sim.cache_groups import Layer
-from lab.sim.releases import vllm_is_before
+from lab.cache_groups import Layer
+from lab.releases import vllm_is_before
 from umbp.connector import vllm_compat
 from umbp.connector.kv.groups import GroupRules
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from vllm.config import DeviceConfig, ParallelConfig
 
-from lab.sim.cache_groups import Layer, cache_config
+from lab.cache_groups import Layer, cache_config
 from umbp.connector.overlap.engine import describe_loads, why_no_overlap
 from umbp.connector.reporting.metric_table import METRICS
 from umbp.connector.start.config import ConnectorOptions

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from vllm.config import DeviceConfig, ParallelConfig
 
-from lab.sim.cache_groups import Layer, cache_config
+from lab.cache_groups import Layer, cache_config
 from umbp.connector.overlap.engine import describe_loads, why_no_overlap
 from umbp.connector.overlap.readers import source_of, why_unsafe
 from umbp.connector.start.config import ConnectorOptions

@@ -11,7 +11,7 @@ import torch
 from vllm.config import KVTransferConfig, VllmConfig, set_current_vllm_config
 from vllm.platforms import current_platform
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp.backends.copying.device import DeviceCopier
 from umbp.backends.copying.host import HostCopier
 from umbp.connector.kv.layout import kv_memory

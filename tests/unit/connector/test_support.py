@@ -9,8 +9,8 @@ import vllm.config
 from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.core import single_type_kv_cache_manager as managers
 
-from lab.sim.cache_groups import Layer, cache_config
-from lab.sim.releases import vllm_is_before
+from lab.cache_groups import Layer, cache_config
+from lab.releases import vllm_is_before
 from umbp.connector.kv.kinds import sparse_groups
 from umbp.connector.setup import load_async
 from umbp.connector.start.support import (

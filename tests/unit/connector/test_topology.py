@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from lab.sim.cache_groups import Layer, cache_config
+from lab.cache_groups import Layer, cache_config
 from umbp.backends.base import PrefixUse, WorkerSite
 from umbp.backends.distributed import DistributedBackend
 from umbp.backends.embedded import EmbeddedBackend

@@ -13,7 +13,7 @@ import vllm
 from vllm.v1.core.block_pool import BlockPool
 
 import umbp
-from lab.sim.cache_groups import Layer
+from lab.cache_groups import Layer
 from umbp.connector import vllm_compat
 from umbp.errors import ConfigError
 

@@ -17,7 +17,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.forward_context import create_forward_context, override_forward_context
 from worker_sites import PATIENCE_S
 
-from lab.sim.cache_groups import Layer, cache_config
+from lab.cache_groups import Layer, cache_config
 from lab.sim.models import vllm_configs
 from lab.sim.options import EngineOptions
 from umbp.backends.base import (

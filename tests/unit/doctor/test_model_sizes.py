@@ -7,7 +7,7 @@ import sys
 import pytest
 from fake_host import FakeHost
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp.doctor.config_file import ConfigFile
 from umbp.doctor.host import Host, Probed
 from umbp.doctor.memory import host_memory, pool_bytes

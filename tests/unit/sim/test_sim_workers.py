@@ -5,12 +5,12 @@ import attrs
 import pytest
 from vllm.config import SpeculativeConfig
 
+from lab.releases import vllm_is_before
 from lab.sim import connector as sim_connector
 from lab.sim.engine import SimEngine
 from lab.sim.layers import LAYERS
 from lab.sim.memory import NULL_BLOCK, OracleError, RankMemory, Work
 from lab.sim.models import EngineOptions, ModelKind, SimGroup, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.site import SimWorld
 from lab.sim.text import text_of
 from umbp.connector.worker.side import WorkerSide

@@ -5,12 +5,12 @@ import attrs
 import pytest
 from sim_driver import run_random, settle
 
+from lab.releases import vllm_is_before
 from lab.sim.adapters import adapter_request
 from lab.sim.engine import SimEngine
 from lab.sim.faults import CALM, LATE_ARRIVALS, TransferFault
 from lab.sim.memory import OracleError
 from lab.sim.models import EngineOptions, ModelKind, sim_model
-from lab.sim.releases import vllm_is_before
 from lab.sim.requests import SimRequest
 from lab.sim.site import SimWorld
 from umbp.connector.worker.side import WorkerSide

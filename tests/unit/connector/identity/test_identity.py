@@ -16,8 +16,8 @@ from vllm.model_executor.models.llama import LlamaForCausalLM
 from vllm.platforms import current_platform
 from vllm.v1.worker.worker_base import WorkerBase
 
-from lab.sim.cache_groups import Layer, cache_config
-from lab.sim.releases import vllm_is_before
+from lab.cache_groups import Layer, cache_config
+from lab.releases import vllm_is_before
 from umbp.connector import plugin
 from umbp.connector.identity import settings
 from umbp.connector.identity.engine import _had_wrong_kv, identify_worker

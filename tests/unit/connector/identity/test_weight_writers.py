@@ -10,7 +10,7 @@ from vllm.model_executor.models.llama import LlamaForCausalLM
 from vllm.v1.worker.gpu.model_runner import GPUModelRunner
 from vllm.v1.worker.gpu_worker import Worker
 
-from lab.sim.releases import vllm_is_before
+from lab.releases import vllm_is_before
 from umbp.connector.vllm_compat.running import watch_worker
 
 WRITERS = [

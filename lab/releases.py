@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Differences between vLLM releases that matter only to the simulator and to tests."""
+"""Differences between vLLM releases that matter only to tests and benchmarks."""
 
 import functools
 import importlib.metadata
@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from umbp.connector.vllm_compat import release_of
+from packaging.version import Version
 
 
 def vllm_is_before(*release: int) -> bool:
@@ -18,8 +18,9 @@ def vllm_is_before(*release: int) -> bool:
 
     Tests skip by release, not because vLLM lacks a name. If a later vLLM renames it, they fail.
     """
-    installed = release_of(importlib.metadata.version("vllm"))
-    return installed is not None and installed < release
+    installed = Version(importlib.metadata.version("vllm")).release
+    # A build from a checkout without tags is "0.1.dev12", and counts as new.
+    return len(installed) > 2 and installed[:2] < release
 
 
 def align_recurrent_state(cache_config: Any) -> None:

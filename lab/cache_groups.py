@@ -10,8 +10,7 @@ import attrs
 import torch
 from vllm.v1 import kv_cache_interface as interface
 
-from lab.sim.releases import vllm_is_before
-from umbp.connector.vllm_compat import block_bytes
+from lab.releases import vllm_is_before
 
 _IS_NEW = not vllm_is_before(0, 35)
 
@@ -152,7 +151,7 @@ def _project_whole_groups(whole: Any, layers: Sequence[Collection[str]]) -> list
     whole = dataclasses.replace(whole, global_kv_cache_groups=tuple(whole.kv_cache_groups))
     groups = [whole.stage_groups(names) for names in layers]
     stages = tuple(
-        interface.KVCacheStage(max(map(block_bytes, own)), frozenset(names))
+        interface.KVCacheStage(max(one.page_size_bytes for one in own), frozenset(names))
         for own, names in zip(groups, layers, strict=True)
     )
     return [
