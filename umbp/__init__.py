@@ -1,12 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
 """umbp: a vLLM KV connector that offloads KV blocks to host memory and restores them."""
 
-from umbp.compat.imports import keep_old_modules
 from umbp.utils.text import log_as_text
 
 __version__ = "0.15.0"
 
 __all__ = ["__version__"]
 
-keep_old_modules()
 log_as_text()

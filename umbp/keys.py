@@ -19,8 +19,6 @@ from typing import Final
 
 import attrs
 
-from umbp.compat.imports import keep_old_names
-
 NAMESPACE_BYTES: Final = 16
 _PREFIX: Final = struct.Struct(f">{NAMESPACE_BYTES}sQHH")
 _EPOCHS: Final = struct.Struct(">QQ")
@@ -98,6 +96,3 @@ def split_prefix(key: bytes) -> tuple[int, int, int]:
 def has_epoch(key: bytes, epoch: int) -> bool:
     """Returns whether a key belongs to an epoch. Accepts any bytes."""
     return key.startswith(epoch.to_bytes(8, "big"), NAMESPACE_BYTES)
-
-
-keep_old_names(__name__)

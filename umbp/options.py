@@ -24,8 +24,6 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.compat.imports import keep_old_names
-from umbp.compat.options import drop_retired
 from umbp.errors import ConfigError, UsageError
 from umbp.utils.values import (
     AmbiguousValue,
@@ -93,7 +91,6 @@ def parse_options(
             f"{where} is {show_refused(raw)}, expected an object with option names as keys"
         )
     owners = _owners(option_types)
-    raw = drop_retired(raw, owners)
     _refuse_unknown(raw, owners, where)
     return tuple(_build(option_type, raw, where) for option_type in option_types)
 
@@ -340,6 +337,3 @@ def show_value(value: Any) -> str:
     if value is None or isinstance(value, bool):
         return json.dumps(value)
     return _shown.repr(value).replace("\n", " ")
-
-
-keep_old_names(__name__)

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from test_embeddings import OLD_NAME, OTHER, UMBP, configure, several  # noqa: F401
+from test_embeddings import OTHER, UMBP, configure, several  # noqa: F401
 
 from lab.releases import vllm_is_before
 
@@ -26,7 +26,7 @@ def taken_ids(config, **flags):
 
 @pytest.mark.parametrize(
     "transfer",
-    [UMBP, OLD_NAME | {"kv_connector_module_path": "umbp.connector"}, several(UMBP, OFFLOADING)],
+    [UMBP, UMBP | {"kv_connector_module_path": "umbp.connector"}, several(UMBP, OFFLOADING)],
     ids=["alone", "old name", "beside an offloading connector"],
 )
 def test_the_ids_count_only_with_vllms_flag(configure, transfer):  # noqa: F811

@@ -17,10 +17,8 @@ from vllm.engine.arg_utils import EngineArgs
 from vllm.model_executor.models.interfaces import SupportsMultiModal
 
 from umbp.connector.identity import settings
-from umbp.connector.vllm_compat import has_own_umbp
 
 UMBP = ours(**SMALL)
-OLD_NAME = UMBP | {"kv_connector": "UMBPStoreConnector"}
 OTHER = {"kv_connector": "DecodeBenchConnector", "kv_role": "kv_both"}
 
 
@@ -61,7 +59,7 @@ def accepts(config):
     "transfer",
     [
         UMBP,
-        OLD_NAME | {"kv_connector_module_path": "umbp.connector"},
+        UMBP | {"kv_connector_module_path": "umbp.connector"},
         several(UMBP, ours(key_namespace="second", **SMALL)),
         several(UMBP, OTHER | {"kv_role": "kv_producer"}),
     ],
@@ -86,13 +84,6 @@ def test_another_connector_keeps_its_embeddings(configure, transfer, chosen, lin
     assert accepts(config) == (True, True)
     warnings = [line for line in our_lines(caplog) if "DecodeBenchConnector may need" in line]
     assert len(warnings) == lines
-
-
-def test_the_old_name_alone_is_umbp_only_where_vllm_lacks_that_connector():
-    from umbp.connector.vllm_compat.listed import listed_connectors
-
-    (listed,) = listed_connectors(KVTransferConfig(**OLD_NAME))
-    assert listed.is_ours is not has_own_umbp(vllm.__version__)
 
 
 @pytest.mark.parametrize(

@@ -5,17 +5,16 @@ import json
 import logging
 
 import pytest
-from old_releases import old_module
+import vllm
 from scheduler_rig import model_config
 from vllm.config import KVTransferConfig
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.engine.arg_utils import AsyncEngineArgs, EngineArgs
 from vllm.v1.request import RequestStatus
 
-from umbp.backends.compat.api1 import adapt_backend, starts_in_epoch_zero
 from umbp.backends.host.limits import MemoryLimits
-from umbp.connector.connector import UMBPConnector
 from umbp.connector.start.support import recomputes_failed_loads
+from umbp.connector.vllm_compat import release_of
 from umbp.errors import ConfigError
 
 SMALL = {"total_capacity_bytes": "16MiB"}
@@ -149,17 +148,19 @@ def test_an_option_keeps_the_policy_that_fails_the_request(make_rig, keeps, stat
     rig.check_at_rest()
 
 
-def test_an_engine_that_takes_new_weights_runs_an_old_backend_and_shares_nothing(
-    configure, monkeypatch
+@pytest.mark.parametrize("wrap", [lambda one: one, among_several])
+@pytest.mark.parametrize("module", [None, "umbp.connector", "umbp.connector.connector"])
+def test_nobody_gets_vllms_connector_in_place_of_umbp_without_a_word(
+    configure, module, wrap, caplog
 ):
-    example = old_module("fde7e0c/umbp_example_backend/umbp_example_backend.py")
-    monkeypatch.setattr(
-        UMBPConnector, "_find_backend", lambda _: adapt_backend(example.DictBackend)
-    )
-    for arguments, shares in (({}, True), ({"weight_transfer_config": {"backend": "nccl"}}, False)):
-        config = UMBPConnector.check_engine(configure(ours(), **arguments))
-        assert config.backend.is_lasting(config.backend_options) == shares
-        assert starts_in_epoch_zero(config.backend) == shares
+    named = {"kv_connector": "UMBPStoreConnector", "kv_connector_module_path": module}
+    advice = '"kv_connector": "UMBPConnector"'
+    if module or release_of(vllm.__version__) < (0, 34):
+        with pytest.raises(ConfigError, match=f"^[^\n]*{advice}$"):
+            configure(wrap(ours() | named))
+    else:
+        configure(wrap(ours() | named))
+        assert len([line for line in our_lines(caplog) if advice in line]) == 1
 
 
 @pytest.mark.parametrize(("transfer", "is_rust"), [(ours(), True), (ours(), False), (None, True)])

@@ -105,7 +105,6 @@ def test_gauge_and_trace_say_why_each_request_waits(make_rig, tmp_path):
         "answered reserved": 1,
         "queued turn": 1,
     }
-    assert (gauges["requests_queued"], gauges["requests_lookup_offset"]) == (0, -2)
     rig.pool.release()
     rig.run()
     (path,) = tmp_path.glob("*.trace.jsonl")

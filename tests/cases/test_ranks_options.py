@@ -10,7 +10,7 @@ from umbp.errors import ConfigError
 
 DISK = {"disk_path": "/kv", "disk_capacity_bytes": "1GiB"}
 OTHER = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both"}
-OLD_NAME = {"kv_connector": "UMBPStoreConnector", "kv_connector_module_path": "umbp.connector"}
+MODULE = {"kv_connector_module_path": "umbp.connector"}
 
 
 def compare(first, second):
@@ -47,7 +47,7 @@ def test_the_line_names_the_rank_the_value_and_the_fix(first, second, has, first
     ("first", "second"),
     [
         (None, OTHER),
-        (ours(), ours(backend="memory", key_namespace="") | OLD_NAME),
+        (ours(), ours(backend="memory", key_namespace="") | MODULE),
         (ours(total_capacity_bytes="1GiB"), ours(capacity_bytes="2GiB", timeout_ms=5)),
         (ours(**DISK), ours(disk_path="/other", disk_capacity_bytes="2GiB", report_dir="/r")),
     ],

@@ -20,12 +20,12 @@ in the group ``umbp.backends`` names this class. A backend has up to two parts:
    never wait for I/O.
 5. After ``register``, methods raise only ``BackendError``, or ``UsageError`` for duplicate job ids.
 
-Optional methods and attributes have defaults here. umbp reports subclasses that misspell them.
+Optional methods and attributes have defaults here. umbp refuses subclasses that misspell them.
 """
 
 import abc
 import difflib
-import logging
+import inspect
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
@@ -56,14 +56,10 @@ from umbp.backends.records import TransferJob as TransferJob
 from umbp.backends.records import TransferOutcome as TransferOutcome
 from umbp.backends.records import TransferPart as TransferPart
 from umbp.backends.records import WorkerSite as WorkerSite
-from umbp.compat.api2 import FIRST_OPTIONAL_NAMES
-from umbp.compat.imports import keep_old_names
 from umbp.errors import UsageError
 
-logger = logging.getLogger(__name__)
-
 BACKEND_API: Final = 2
-"""Version of this contract. Backends of api 1 run through ``umbp.backends.compat.api1``."""
+"""Version of this contract."""
 
 KVCacheAccess = Literal["IN_PROCESS", "REGISTERS", "EXPORTS_FD", "EXPORTS_FABRIC", "LEGACY_IPC"]
 """How a backend reaches the GPU KV cache. The names are those of vLLM's ``KVCacheAccess``."""
@@ -76,7 +72,7 @@ _SIMILAR: Final = 0.8
 
 
 class _Contract:
-    """Refuses subclasses that misspell an optional name, or only warns if the name is newer."""
+    """Refuses subclasses that misspell an optional name."""
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         super().__init_subclass__(**keywords)
@@ -86,19 +82,15 @@ class _Contract:
         optional = [
             name
             for name, value in known.items()
-            if not name.startswith(("_", "unregister"))
-            and not getattr(value, "__isabstractmethod__", False)
+            if not name.startswith("_") and not getattr(value, "__isabstractmethod__", False)
         ]
         for name in vars(cls).keys() - known.keys():
             near = difflib.get_close_matches(name, optional, n=1, cutoff=_SIMILAR)
             if near and not name.startswith("_"):
-                advice = (
+                raise UsageError(
                     f"{cls.__name__}.{name} is unknown to umbp: rename it to {near[0]}, or to "
                     f"_{name} if it is your own"
                 )
-                if near[0] in FIRST_OPTIONAL_NAMES:
-                    raise UsageError(advice)
-                logger.warning("%s", advice)
 
 
 class WorkerPool(_Contract, abc.ABC):
@@ -114,15 +106,13 @@ class WorkerPool(_Contract, abc.ABC):
             BackendError: The memory cannot be used.
         """
 
+    @abc.abstractmethod
     def unregister(self) -> None:
         """Releases the GPU KV cache before vLLM unmaps it. All jobs have ended by then.
 
         Objects stay in the pool, and lookups still find them. umbp may call ``register`` again. The
         memory then has the same layout, but its addresses may have changed.
-
-        Every pool needs this method, except a pool of api 1 without sleep mode.
         """
-        raise UsageError("this backend cannot release KV memory: its pool lacks unregister")
 
     @abc.abstractmethod
     def contains(self, keys: Sequence[bytes]) -> Sequence[bool]:
@@ -217,6 +207,11 @@ class WorkerPool(_Contract, abc.ABC):
         Drops jobs that have not started. If a transfer does not end in time, the memory that this
         transfer uses stays allocated.
         """
+
+
+def implements(pool: Any, method: str) -> bool:
+    """Returns whether a pool, or the pool in a wrapper, has its own code for an optional method."""
+    return getattr(type(inspect.unwrap(pool)), method) is not getattr(WorkerPool, method)
 
 
 class LookupClient(_Contract, abc.ABC):
@@ -455,6 +450,3 @@ class SharedBackend(Backend):
     @abc.abstractmethod
     def open_lookup(cls, options: Any, site: SchedulerSite) -> LookupClient:
         """Opens the scheduler's lookup client. Raises the same errors as ``open_worker``."""
-
-
-keep_old_names(__name__)

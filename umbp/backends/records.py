@@ -11,8 +11,6 @@ import attrs
 import numpy as np
 import numpy.typing as npt
 
-from umbp.compat.lookups import accept_joined_hashes
-
 Int64Array = npt.NDArray[np.int64]
 
 FROM_DISK: Final = 2
@@ -349,7 +347,6 @@ class WorkerSite:
         return self.pools or PoolSite.equal(self.rank_count, is_shared=bool(self.pool_socket))
 
 
-@accept_joined_hashes
 @attrs.frozen(eq=False)
 class LookupPart:
     """The block hashes of a ``LookupQuestion`` for one cache group. ``hashes`` may be empty."""

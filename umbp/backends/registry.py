@@ -2,7 +2,7 @@
 """Finds backends by the names of their entry points, in the group ``umbp.backends``.
 
 umbp imports a backend's module only when that backend is used. If two distributions have a backend
-of the same name, neither can be used, apart from ``_LATER_NAMES``.
+of the same name, neither can be used.
 """
 
 import difflib
@@ -14,14 +14,10 @@ from typing import Any, Final, cast
 import attrs
 
 from umbp.backends.base import BACKEND_API, Backend
-from umbp.backends.compat.api1 import adapt_backend
-from umbp.compat.imports import keep_old_names
 from umbp.errors import ConfigError
 
 ENTRY_POINT_GROUP: Final = "umbp.backends"
 
-_LATER_NAMES: Final = ("shared",)
-"""Names of umbp's later backends. Another distribution's backend of such a name is preferred."""
 
 _HINTS: Final = {
     **dict.fromkeys(
@@ -67,8 +63,6 @@ def find_backend(name: str) -> type[Backend]:
             + hint
             + f"installed: {known or 'none, so reinstall umbp'}"
         )
-    if name in _LATER_NAMES and len(found) > 1:
-        found = [one for one in found if one[0].distribution != "umbp"] or found
     if len(found) > 1:
         first, second = sorted(backend for backend, _ in found)[:2]
         raise ConfigError(
@@ -93,7 +87,7 @@ def _entries() -> list[tuple[InstalledBackend, importlib.metadata.EntryPoint]]:
 
 def _load(backend: InstalledBackend, entry: importlib.metadata.EntryPoint) -> Any:
     try:
-        return adapt_backend(entry.load())
+        return entry.load()
     except ImportError as error:
         what = f"the module {error.name}" if error.name else "what is missing"
         raise ConfigError(
@@ -127,6 +121,3 @@ def _check(backend: InstalledBackend, loaded: Any) -> None:
 
 def _one_line(error: BaseException) -> str:
     return " ".join(str(error).split())
-
-
-keep_old_names(__name__)

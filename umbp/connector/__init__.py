@@ -4,9 +4,9 @@
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from umbp.connector.connector import UMBPConnector, UMBPStoreConnector
+    from umbp.connector.connector import UMBPConnector
 
-__all__ = ["UMBPConnector", "UMBPStoreConnector"]
+__all__ = ["UMBPConnector"]
 
 
 def __getattr__(name: str) -> Any:
@@ -21,4 +21,9 @@ def __getattr__(name: str) -> Any:
         from umbp.connector.connector import UMBPConnector
 
         return UMBPConnector
+    if name == "UMBPStoreConnector":  # Without the plugin, nothing else names the fix.
+        from umbp.connector.vllm_compat.listed import NOT_OURS
+        from umbp.errors import ConfigError
+
+        raise ConfigError(NOT_OURS)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

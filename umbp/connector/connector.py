@@ -28,12 +28,7 @@ from umbp.connector.kv.groups import GroupRules
 from umbp.connector.kv.kinds import sparse_groups
 from umbp.connector.kv.topology import RankKV, Topology
 from umbp.connector.metadata import StepMetadata, WorkerMetadata
-from umbp.connector.plugin import (
-    advise_new_name,
-    guard_embeddings,
-    register_class,
-    warn_without_plugin,
-)
+from umbp.connector.plugin import guard_embeddings, register_class, warn_without_plugin
 from umbp.connector.reporting.disk_tokens import DiskTokens
 from umbp.connector.reporting.kv_events import KVEvents, event_groups
 from umbp.connector.reporting.prom import UMBPPromMetrics
@@ -133,7 +128,6 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._spans = None
         if is_scheduler:
             self._spans = open_spans(vllm_config.observability_config.otlp_traces_endpoint)
-            advise_new_name(vllm_config.kv_transfer_config)
             # By default, vLLM fails a request whose load fails. vLLM's scheduler reads this policy
             # later.
             if not config.options.keep_load_failure_policy:
@@ -577,10 +571,6 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         if self._worker_parts is not None:
             self._worker_parts.close(_CLOSE_TIMEOUT_S)
 
-
-# The connector's old name. This is not a subclass, because vLLM finds the class of a report by its
-# name, and vLLM 0.34 has its own connector with this name.
-UMBPStoreConnector = UMBPConnector
 
 # A program may create a ``VllmConfig`` before vLLM has loaded its plugins.
 unwrap_config_errors()

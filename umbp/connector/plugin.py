@@ -1,9 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Adds umbp's connector to vLLM's registry, and umbp's log lines to vLLM's log.
-
-umbp's connector was first called ``UMBPStoreConnector``. vLLM 0.34 and later have their own
-connector with this name, and use umbp's connector only if ``kv_connector_module_path`` is set.
-"""
+"""Adds umbp's connector to vLLM's registry, and umbp's log lines to vLLM's log."""
 
 import contextlib
 import copy
@@ -24,7 +20,12 @@ from umbp.connector.vllm_compat.engine import (
     spans_nodes,
 )
 from umbp.connector.vllm_compat.host_engines import pass_on_host_engines
-from umbp.connector.vllm_compat.listed import CONNECTOR, OLD_CONNECTOR, listed_connectors
+from umbp.connector.vllm_compat.listed import (
+    CONNECTOR,
+    NOT_OURS,
+    STORE_CONNECTOR,
+    listed_connectors,
+)
 from umbp.connector.vllm_compat.media_names import name_media_by_content
 from umbp.connector.vllm_compat.nodes import before_kv_caches, promise_fingerprints
 from umbp.connector.vllm_compat.prompt_ids import guard_chat_template
@@ -44,8 +45,7 @@ def register() -> None:
     vLLM calls this in each of its processes, also for engines without umbp.
     """
     with _harmless_to_other_engines("register its connector"):
-        for name in (CONNECTOR, OLD_CONNECTOR):
-            register_class(name, "umbp.connector")
+        register_class(CONNECTOR, "umbp.connector")
     with _harmless_to_other_engines("patch vLLM"):
         if why_refused() is None:
             check_each_engine_config(_accept_configuration, _check_arguments)
@@ -102,9 +102,10 @@ def _compare_ranks(transfers: Sequence[object]) -> None:
 def _check_arguments(engine_args: Any) -> None:
     """Warns of vLLM's flags that work against umbp, and of leftover settings of LMCache.
 
-    Raises ``ConfigError`` if umbp's connector has a module path of LMCache that cannot work.
+    Raises ``ConfigError`` if umbp's connector has a name or a module path that cannot work.
     """
     transfer = getattr(engine_args, "kv_transfer_config", None)
+    _check_names(transfer)
     ours = _our_options(transfer)
     if not ours:
         if advice := leftover_name(transfer):
@@ -135,6 +136,23 @@ def _check_arguments(engine_args: Any) -> None:
     )
 
 
+def _check_names(transfer: Any) -> None:
+    """Refuses ``UMBPStoreConnector`` where it can only mean umbp. Warns where vLLM runs its own."""
+    for one in listed_connectors(transfer):
+        if one.name != STORE_CONNECTOR:
+            continue
+        from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
+        if one.module:
+            if one.module.partition(".")[0] == "umbp":
+                raise ConfigError(NOT_OURS)
+        elif one.name in KVConnectorFactory._registry:
+            log_with_vllm()
+            logger.warning("%s", NOT_OURS)
+        else:
+            raise ConfigError(NOT_OURS)
+
+
 def _our_options(transfer: Any) -> list[dict[str, Any]]:
     """Returns the options of each connector of umbp, also of those in a ``MultiConnector``."""
     return [one.options for one in listed_connectors(transfer) if one.is_ours]
@@ -158,22 +176,15 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
     if transfer is not None and transfer.kv_connector == "MultiConnector":
         extra = transfer.kv_connector_extra_config
         for listed in extra.get("connectors") or ():
-            if listed.get("kv_connector") in (CONNECTOR, OLD_CONNECTOR):
+            if listed.get("kv_connector") == CONNECTOR:
                 own = copy.copy(vllm_config)
                 own.kv_transfer_config = type(transfer)(**listed)
                 _check_configuration(own, extra)
-    if transfer is None or transfer.kv_connector not in (CONNECTOR, OLD_CONNECTOR):
+    if transfer is None or transfer.kv_connector != CONNECTOR:
         return
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
     connector: Any = KVConnectorFactory.get_connector_class(transfer)
-    if connector.__name__ != CONNECTOR:
-        log_with_vllm()
-        logger.warning(
-            '%s is vLLM\'s own connector; for umbp, set "kv_connector": "UMBPConnector"',
-            OLD_CONNECTOR,
-        )
-        return
     guard_chat_template(imports=True)
     name_media_by_content()
     _log_own_names(vllm_config)
@@ -278,15 +289,4 @@ def warn_without_plugin() -> None:
             "vLLM has not loaded umbp's plugin, so umbp does not compare the options of nodes or "
             "warn of those that it ignores, and vLLM may turn enable_mm_embeds on; install umbp "
             "with pip, and add umbp to VLLM_PLUGINS if that is set"
-        )
-
-
-def advise_new_name(kv_transfer_config: Any) -> None:
-    """Logs one line if the configuration uses the connector's old name."""
-    if kv_transfer_config.kv_connector == OLD_CONNECTOR:
-        logger.warning(
-            'kv_connector %s is the old name of umbp\'s connector; set "kv_connector": "%s", '
-            "which needs no kv_connector_module_path",
-            OLD_CONNECTOR,
-            CONNECTOR,
         )

@@ -11,13 +11,11 @@ from collections.abc import Callable
 from typing import Final
 
 from umbp.backends.base import PoolStats
-from umbp.connector.reporting.compat import old_state_gauges
 from umbp.connector.reporting.disk_tokens import DiskTokens
 from umbp.connector.reporting.kv_events import KVEvents
 from umbp.connector.reporting.metric_table import (
     COUNTED,
     DISK_TOKENS,
-    LIVE_STATES,
     MEASURED,
     WAIT_GAUGES,
 )
@@ -31,7 +29,6 @@ from umbp.fsm.waits import present_wait
 INTERVAL_S: Final = 1.0
 """Time between two reports. Prometheus reads the metrics only every few seconds."""
 
-_STATE_GAUGES: Final = {state: f"requests_{state.value}" for state in LIVE_STATES}
 
 _numbers = itertools.count()
 
@@ -121,20 +118,16 @@ class SchedulerReports:
         requests = {lease.request for lease in core.leases.values()}.union(reached)
         requests.update(store.request for store in core.postponed)
         # Not collections.Counter: it checks for a Mapping, which may search all classes of torch.
-        states = dict.fromkeys(_STATE_GAUGES.values(), 0)
         waits = self._waits = dict.fromkeys(self._waits, 0)
         waits[WAIT_GAUGES[RequestState.QUEUED, turn]] = len(core.requests) - len(reached)
         for request in requests:
-            if request is not None and request.state in _STATE_GAUGES:
-                states[_STATE_GAUGES[request.state]] += not request.is_new
+            if request is not None and request.state is not RequestState.FINISHED:
                 wait = present_wait(request, is_reached=request in self._side.delayed)
                 name = WAIT_GAUGES[request.state, wait]
                 waits[name] = waits.get(name, 0) + 1
         loads = sum(lease.kind is LeaseKind.LOAD for lease in core.leases.values())
         gauges = {
             **waits,
-            **states,
-            **old_state_gauges(states),
             "leases_load": loads,
             "leases_store": len(core.leases) - loads,
             "blocks_pinned": core.pinned_blocks,

@@ -18,10 +18,9 @@ from umbp.backends.base import (
     LookupClient,
     SchedulerSite,
     SharedBackend,
+    WorkerPool,
     WorkerSite,
 )
-from umbp.backends.compat.api1 import starts_in_epoch_zero
-from umbp.backends.compat.pools import OldPool, adapt_pool, is_of_api_1
 from umbp.backends.history import HasHistory, History
 from umbp.backends.host.rocm import index_on_host
 from umbp.backends.lookup.client import SocketLookupClient
@@ -353,8 +352,7 @@ def _first_epoch(config: ConnectorConfig, shared_epoch: EpochSource | None) -> i
     """
     if shared_epoch is not None:
         return shared_epoch.current()
-    is_shared = not config.backend.pool_in_worker or starts_in_epoch_zero(config.backend)
-    return 0 if is_shared else secrets.randbits(52)
+    return secrets.randbits(52) if config.backend.pool_in_worker else 0
 
 
 def open_worker_parts(config: ConnectorConfig, keyspace: KeySpace, vllm_config: Any) -> WorkerParts:
@@ -378,14 +376,12 @@ def open_worker_parts(config: ConnectorConfig, keyspace: KeySpace, vllm_config: 
         shards=config.topology.shards_by_group(),
         stall_limit_ms=config.stall_limit_ms,
     )
-    pool = config.backend.open_worker(config.backend_options, site)
-    if is_of_api_1(pool) and not isinstance(pool, OldPool):
+    pool: object = config.backend.open_worker(config.backend_options, site)
+    if not isinstance(pool, WorkerPool):
         raise ConfigError(
             f"backend {config.options.backend!r} opened a {type(pool).__name__}, which is not "
-            "derived from umbp.backends.base.WorkerPool or lacks unregister; install another "
-            "version of the backend"
+            "derived from umbp.backends.base.WorkerPool; install another version of the backend"
         )
-    pool = adapt_pool(pool)
     return WorkerParts(config, keyspace, rank, pool, vllm_config)
 
 

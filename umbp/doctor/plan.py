@@ -18,7 +18,7 @@ from umbp.connector.foreign.lmcache import steps_from_lmcache
 from umbp.connector.foreign.translation import Translation
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.connector.start.config import ConnectorOptions, own_options, read_options
-from umbp.connector.vllm_compat.listed import CONNECTOR, OLD_CONNECTOR
+from umbp.connector.vllm_compat.listed import CONNECTOR, STORE_CONNECTOR
 from umbp.doctor.config_file import ConfigFile, shown
 from umbp.errors import ConfigError, UmbpError, UsageError
 from umbp.model_config import UnknownSize, config_path, kv_copies, read_model, token_bytes
@@ -282,12 +282,10 @@ def connectors_in(config: Mapping[str, Any]) -> list[Any]:
 
 def _transfer(config: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns umbp's part of ``--kv-transfer-config``, which may list several connectors."""
-    ours = (CONNECTOR, OLD_CONNECTOR)
+    for wanted in (CONNECTOR, STORE_CONNECTOR):  # umbp reads the options of both.
+        for one in (config, *connectors_in(config)):
+            if isinstance(one, Mapping) and one.get("kv_connector") == wanted:
+                return one
     name = config.get("kv_connector")
-    if name in ours:
-        return config
-    for one in connectors_in(config):
-        if isinstance(one, Mapping) and one.get("kv_connector") in ours:
-            return one
     fix = steps_from_lmcache(config) or "set it to that"
     raise ConfigError(f"kv_connector is {name!r}, and umbp doctor checks only {CONNECTOR}; {fix}")

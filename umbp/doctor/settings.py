@@ -4,11 +4,9 @@
 import json
 from typing import Final
 
-from umbp.compat.options import RETIRED
 from umbp.connector.advice import HASH_SEED, has_random_hashes
 from umbp.connector.start.config import kv_cache_access
-from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS, has_own_umbp
-from umbp.connector.vllm_compat.listed import CONNECTOR
+from umbp.connector.vllm_compat.listed import CONNECTOR, NOT_OURS
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EXTRA, EnginePlan
@@ -21,7 +19,7 @@ _PLUGIN: Final = "umbp"
 _NO_TRANSFER: Final = skip("not given: pass all of --kv-transfer-config")
 
 
-def connector(host: Host, plan: EnginePlan) -> Finding:
+def connector(_: Host, plan: EnginePlan) -> Finding:
     """Checks that ``kv_connector`` names umbp's connector, and not one of vLLM's own."""
     if plan.transfer is None and plan.file.transfer:
         whole = f'{{"kv_connector": "{CONNECTOR}", "kv_role": "kv_both", "{EXTRA}": {{...}}}}'
@@ -31,16 +29,7 @@ def connector(host: Host, plan: EnginePlan) -> Finding:
         )
     if plan.transfer is None:
         return _NO_TRANSFER
-    name, module = plan.transfer.get("kv_connector"), plan.transfer.get("kv_connector_module_path")
-    if name == CONNECTOR:
-        return ok(CONNECTOR)
-    advice = f'set "kv_connector": "{CONNECTOR}"'
-    if module:
-        return warn(f"{name} is the old name of {CONNECTOR}", advice)
-    found = host.version_of(*VLLM_DISTRIBUTIONS)
-    if found is None or not has_own_umbp(found[1]):
-        return warn(f"{name} is the old name, which vLLM 0.34 gives to another connector", advice)
-    return fail(f"vLLM {found[1]} would run its own {name}, not umbp's", advice)
+    return ok(CONNECTOR) if plan.transfer.get("kv_connector") == CONNECTOR else fail(NOT_OURS)
 
 
 def plugin(host: Host, plan: EnginePlan) -> Finding:
@@ -65,9 +54,6 @@ def options(_: Host, plan: EnginePlan) -> Finding:
     """Checks names, types and ranges of the options."""
     if plan.problem:
         return fail(plan.problem)
-    for name in sorted(RETIRED.keys() & plan.raw.keys()):
-        if not hasattr(plan.works.backend_options, name):
-            return warn(f"option {name} is no longer needed: {RETIRED[name]}", "delete it")
     translation = plan.translation
     shown = ", ".join(f"{name}={one!r}" for name, one in sorted(translation.shown_options.items()))
     # Without any configuration, the user asks only about the machine.

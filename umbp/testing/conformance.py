@@ -25,7 +25,6 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from umbp.backends.base import EpochSource
-from umbp.compat.imports import keep_old_names
 from umbp.testing.conformance_class import CLASS_CHECKS
 from umbp.testing.conformance_files import FILE_CHECKS
 from umbp.testing.conformance_jobs import JOB_CHECKS
@@ -120,6 +119,3 @@ def check_epoch(open_epoch: Callable[[], EpochSource]) -> None:
             require(found == epoch, f"after a reset to epoch {epoch}, an engine is in {found}")
         found = open_epoch().current()
         require(found == epoch, f"after a reset to epoch {epoch}, a new engine starts in {found}")
-
-
-keep_old_names(__name__)

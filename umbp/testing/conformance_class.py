@@ -6,8 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from umbp.backends.base import FROM_DISK, Backend, Prefix, PrefixUse, WorkerPool
-from umbp.backends.compat.pools import implements
+from umbp.backends.base import FROM_DISK, Backend, Prefix, PrefixUse, WorkerPool, implements
 from umbp.keys import NAMESPACE_BYTES
 from umbp.testing.conformance_rig import BIG, PATIENCE_S, PoolCase, Rig, must_not_raise, require
 from umbp.testing.conformance_upkeep import real_keys, refresh

@@ -6,8 +6,7 @@ import time
 from collections.abc import Iterable
 from typing import Final
 
-from umbp.backends.base import JobResult, TransferJob, TransferOutcome, TransferPart
-from umbp.backends.compat.pools import implements, is_of_api_1
+from umbp.backends.base import JobResult, TransferJob, TransferOutcome, TransferPart, implements
 from umbp.errors import UsageError
 from umbp.testing.conformance_rig import BIG, PATIENCE_S, ConformanceError, MakePool, Rig, require
 from umbp.utils.threads import Thread
@@ -140,8 +139,6 @@ def check_deadline(make: MakePool, patience_s: float = PATIENCE_S) -> None:
         load = rig.finish(rig.load({BIG: {b"here": 1}}, deadline_s=past_s))
         require(load.outcome is _NOT_ATTEMPTED, f"a load past its deadline ended {load}")
         require(rig.kv.snapshot() == before, "a load past its deadline wrote to KV memory")
-        if is_of_api_1(rig.pool):
-            return
         soon_s = time.monotonic() + 0.05
         hung = rig.store({BIG: {b"hung": 0}}, deadline_s=soon_s, fence=rig.gate)
         behind = rig.store({BIG: {b"behind": 0}}, deadline_s=soon_s)

@@ -12,8 +12,6 @@ from umbp.backends.base import (
     SchedulerSite,
     TransferOutcome,
 )
-from umbp.backends.compat.api1 import OldClient
-from umbp.backends.compat.pools import is_of_api_1
 from umbp.keys import KeySpace
 from umbp.testing.conformance_rig import BIG, INSTANCE, PATIENCE_S, SMALL, Rig, require
 from umbp.testing.harness import Harness
@@ -42,8 +40,7 @@ class LookupRig:
             ]
             site = SchedulerSite(_SPACE.namespace, rank_count, INSTANCE, int(patience_s * 1000))
             client = harness.open_lookup(site)
-            is_old = is_of_api_1(self.ranks[0].pool)
-            self.client = WatchedClient(OldClient(client) if is_old else client, patience_s)
+            self.client = WatchedClient(client, patience_s)
             opening.callback(self.client.close)
             self._opened = opening.pop_all()
 

@@ -5,7 +5,6 @@ import random
 from typing import Final
 
 from umbp.backends.base import TransferOutcome
-from umbp.backends.compat.pools import implements
 from umbp.keys import KeySpace
 from umbp.testing.conformance_rig import BIG, PATIENCE_S, SMALL, MakePool, Rig, require
 from umbp.testing.kv_memory import KVShape
@@ -162,8 +161,6 @@ def check_reset_by_epoch(make: MakePool, patience_s: float = PATIENCE_S) -> None
 def check_memory_moves(make: MakePool, patience_s: float = PATIENCE_S) -> None:
     """If vLLM allocates a new KV cache, the pool keeps its objects and loads them there."""
     with Rig(make, patience_s) as rig:
-        if not implements(rig.pool, "unregister"):
-            return  # Api 1 did not demand it.
         content = rig.kv.fill(BIG, 0, 1)
         rig.store_done({b"before": 0})
         rig.pool.unregister()

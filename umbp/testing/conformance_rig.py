@@ -19,7 +19,6 @@ from umbp.backends.base import (
     WorkerPool,
     WorkerSite,
 )
-from umbp.backends.compat.pools import adapt_pool
 from umbp.errors import BackendError
 from umbp.testing.kv_memory import GroupShape, KVShape, make_kv_memory
 
@@ -146,7 +145,7 @@ class Rig:
         self._gate_open = threading.Event()
         self._gate_gave_up = False
         self.other_side_is_gone = False
-        self.pool = adapt_pool(make(self.case))
+        self.pool = make(self.case)
         kind = type(self.pool).__name__
         require(isinstance(self.pool, WorkerPool), f"{kind} is not derived from WorkerPool")
         self.pool.register(self.kv.memory)

@@ -12,7 +12,6 @@ from concurrent import futures
 from typing import Any, TypeVar, cast
 
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion, WorkerPool
-from umbp.backends.compat.pools import adapt_pool
 from umbp.testing.conformance_rig import ConformanceError, MakePool, attempts, must_not_raise
 from umbp.utils.threads import DaemonExecutor
 
@@ -51,7 +50,7 @@ class WatchedPool:
     """A pool whose calls cannot hang the caller."""
 
     def __init__(self, pool: WorkerPool, patience_s: float) -> None:
-        self._pool = self.__wrapped__ = adapt_pool(pool)
+        self._pool = self.__wrapped__ = pool
         self._calls = CallThread(patience_s)
         self._lookups = CallThread(patience_s)
 

@@ -61,11 +61,6 @@ def test_a_backend_is_found_by_name(install: Install) -> None:
     assert find_backend("sample") is sys.modules[module].Sample
 
 
-def test_another_distribution_keeps_a_name_that_umbp_has_taken_later(install: Install) -> None:
-    module = install("shared", BACKEND)
-    assert find_backend("shared") is sys.modules[module].Sample
-
-
 def test_listing_imports_nothing(install: Install) -> None:
     module = install("sample", "raise RuntimeError('imported')")
     listed = [backend for backend in installed_backends() if backend.name == "sample"]
@@ -161,8 +156,8 @@ def test_missing_methods_are_named(install: Install) -> None:
     source = BACKEND.replace("def open_worker", "def _open_worker")
     install("sample", source)
     assert "lacks open_worker; install another version" in refusal("sample")
-    install("shared", source.replace("Backend", "SharedBackend"), distribution="other-dist")
-    assert "lacks open_lookup, open_worker; install another version" in refusal("shared")
+    install("second", source.replace("Backend", "SharedBackend"), distribution="other-dist")
+    assert "lacks open_lookup, open_worker; install another version" in refusal("second")
 
 
 def test_a_misspelt_attribute_is_one_line(install: Install) -> None:

@@ -5,7 +5,7 @@ import pytest
 from old_releases import RELEASES
 
 
-@pytest.fixture(params=sorted(one.parent.name for one in RELEASES.glob("*/surface.txt")))
+@pytest.fixture(params=sorted(one.name for one in RELEASES.iterdir() if any(one.glob("traces"))))
 def release(request):
     """The name of each folder in ``tests/releases``."""
     return request.param

@@ -121,6 +121,7 @@ STARTS = [
         "dram_shm_name",
     ),
     (MODE | {"dram_hugepage_size": "2MiB", "dram_numa_node": -1.0}, EMBEDDED, ""),
+    (MODE | {"lookup_instance": "second"}, EMBEDDED, "lookup_instance"),
     (MODE | {"dram_use_shared_memory": True}, EMBEDDED, "dram_use_shared_memory"),
     (
         MODE | {"lazy_offload": True} | named("lazy_offload_max_blocks", "lookup_workers"),

@@ -43,6 +43,10 @@ def counts(stats: UMBPStats | None) -> dict[str, int]:
     return counted
 
 
+def in_state(told: dict[str, int], state: str) -> int:
+    return sum(count for name, count in told.items() if name.startswith(f"{state} "))
+
+
 def gauges(stats: UMBPStats | None) -> dict[str, int]:
     assert stats is not None
     (side,) = stats.data[BACKEND]["gauges"].values()
@@ -117,7 +121,7 @@ def test_reports_of_a_store_add_up_to_the_counters() -> None:
         after = reports.take()
         assert (gauges(during)["leases_store"], gauges(after)["leases_store"]) == (1, 0)
         assert (gauges(during)["blocks_pinned"], gauges(after)["blocks_pinned"]) == (2, 0)
-        assert (gauges(during)["requests_storing"], gauges(after)["requests_storing"]) == (1, 0)
+        assert [in_state(gauges(one), "storing") for one in (during, after)] == [1, 0]
         for stats in (during, after):
             for name, count in counts(stats).items():
                 total[name] = total.get(name, 0) + count
@@ -158,16 +162,12 @@ def test_lookups_are_timed_and_failures_counted() -> None:
     assert stats.data[BACKEND]["seconds"] == {"lookup": [0.0]}
 
 
-def test_every_state_of_a_request_is_told() -> None:
+def test_a_request_is_told_once_in_its_state() -> None:
     bench = Bench()
     bench.ask(FakeRequest.of("a", 40), 0)
     told = gauges(SchedulerReports(bench.side, BACKEND, "host", clock=lambda: 0.0).take())
-    names = {f"requests_{state.value}" for state in LIVE_STATES}
-    assert names <= told.keys() <= MEASURED
-    assert sum(told[name] for name in names) == told["requests_answered"] == 1
-    (metric,) = (one for one in METRICS if one.name == "vllm:umbp_requests")
-    by_state = {state: told[raw] for raw, (state,) in metric.samples.items()}
-    assert by_state["lookup"] == sum(by_state.values()) == 1
+    assert told.keys() <= MEASURED
+    assert sum(in_state(told, one.value) for one in LIVE_STATES) == in_state(told, "answered") == 1
 
 
 # ---------------------------------------------------------------- workers

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-import vllm
 from vllm.config import KVTransferConfig
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
@@ -19,7 +18,6 @@ from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.connector import UMBPConnector, plugin
 from umbp.connector.reporting.stats import report
 from umbp.connector.start import host_pools
-from umbp.connector.vllm_compat import has_own_umbp
 from umbp.errors import ConfigError
 
 MODULE = "umbp.connector"
@@ -41,39 +39,30 @@ def class_for(name: str, module: str | None = None) -> Any:
     return KVConnectorFactory.get_connector_class(transfer(name, module))
 
 
-@pytest.mark.parametrize(
-    ("name", "module"),
-    [("UMBPConnector", None), ("UMBPConnector", MODULE), ("UMBPStoreConnector", MODULE)],
-)
-def test_vllm_finds_umbp(name: str, module: str | None) -> None:
-    assert class_for(name, module) is UMBPConnector
+@pytest.mark.parametrize("module", [None, MODULE])
+def test_vllm_finds_umbp(module: str | None) -> None:
+    assert class_for("UMBPConnector", module) is UMBPConnector
 
 
-def test_the_old_name_alone_means_vllms_own_connector_where_there_is_one() -> None:
-    is_ours = class_for("UMBPStoreConnector") is UMBPConnector
-    assert is_ours is not has_own_umbp(vllm.__version__)
+def test_umbps_module_names_its_connector_to_a_user_who_asks_it_for_vllms() -> None:
+    with pytest.raises(ConfigError, match='"kv_connector": "UMBPConnector"'):
+        class_for("UMBPStoreConnector", MODULE)
 
 
-@pytest.mark.parametrize(
-    ("name", "module"), [("UMBPConnector", None), ("UMBPStoreConnector", MODULE)]
-)
-def test_under_multi_connector_the_log_line_shows_umbps_figures(
-    name: str, module: str | None
-) -> None:
+def test_under_multi_connector_the_log_line_shows_umbps_figures() -> None:
     # The worker's process reports under the name of the class; vLLM's frontend rebuilds the report.
     counted = {"counters": {"lookup_hits": 3}, "gauges": {}, "seconds": {}}
     one = report("memory", "scheduler 0", source="host", **counted)
-    sent = {class_for(name, module).__name__: one.to_dict()}
+    sent = {class_for("UMBPConnector").__name__: one.to_dict()}
     rebuilt = MultiConnector.build_kv_connector_stats(sent)
     assert rebuilt is not None
     assert rebuilt.reduce()["UMBPConnector"]["hits"] == 3
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["UMBPConnector", "UMBPStoreConnector"])
-def test_an_engine_is_refused_as_soon_as_vllm_has_its_configuration(name: str) -> None:
+def test_an_engine_is_refused_as_soon_as_vllm_has_its_configuration() -> None:
     vllm_config = types.SimpleNamespace(
-        kv_transfer_config=transfer(name, MODULE),
+        kv_transfer_config=transfer("UMBPConnector", MODULE),
         parallel_config=types.SimpleNamespace(pipeline_parallel_size=1, world_size=1),
         cache_config=types.SimpleNamespace(enable_prefix_caching=False),
     )
@@ -140,36 +129,22 @@ def test_umbps_log_stays_as_it_is_if_vllm_configures_none(
     assert not logging.getLogger("umbp").handlers
 
 
-@pytest.mark.parametrize(("name", "lines"), [("UMBPConnector", 0), ("UMBPStoreConnector", 1)])
-def test_the_old_name_is_advised_against_once(
-    name: str, lines: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    with caplog.at_level(logging.WARNING):
-        plugin.advise_new_name(transfer(name, MODULE))
-    assert len(caplog.records) == lines
-    assert not lines or '"kv_connector": "UMBPConnector"' in caplog.text
-
-
 @pytest.mark.parametrize(
-    ("name", "role", "has_disk", "advice"),
+    ("role", "has_disk", "advice"),
     [
-        ("UMBPConnector", "kv_both", False, ""),
-        ("UMBPConnector", "kv_producer", False, ""),
-        ("UMBPConnector", "kv_consumer", False, '"kv_role": "kv_both"'),
-        ("UMBPConnector", "kv_consumer", True, ""),
-        (
-            "UMBPStoreConnector",
-            "kv_both",
-            False,
-            '"kv_connector": "UMBPConnector"' if has_own_umbp(vllm.__version__) else "",
-        ),
+        ("kv_both", False, ""),
+        ("kv_producer", False, ""),
+        ("kv_consumer", False, '"kv_role": "kv_both"'),
+        ("kv_consumer", True, ""),
     ],
 )
 def test_the_engine_warns_if_umbp_will_restore_nothing(
-    name: str, role: str, has_disk: bool, advice: str, vllm_log: io.StringIO
+    role: str, has_disk: bool, advice: str, vllm_log: io.StringIO
 ) -> None:
     options = MemoryOptions(disk_path="kv", disk_capacity_bytes=1) if has_disk else MemoryOptions()
-    given = KVTransferConfig(kv_connector=name, kv_role=role, kv_connector_extra_config=SIZED)
+    given = KVTransferConfig(
+        kv_connector="UMBPConnector", kv_role=role, kv_connector_extra_config=SIZED
+    )
     lines = warnings_at_start(given, options, vllm_log)
     assert [line.partition(" set ")[2] for line in lines] == ([advice] if advice else [])
 
@@ -205,8 +180,8 @@ def warnings_at_start(given, options, vllm_log):
     return [line for line in vllm_log.getvalue().splitlines() if line.startswith("WARNING [umbp/")]
 
 
-@pytest.mark.parametrize("module", [None, MODULE])
-def test_umbp_watches_no_weights_for_vllms_own_connector(module: str | None) -> None:
-    given = transfer("UMBPStoreConnector", module)
+@pytest.mark.parametrize("name", ["UMBPConnector", "UMBPStoreConnector"])
+def test_umbp_watches_no_weights_for_vllms_own_connector(name: str) -> None:
+    given = transfer(name)
     given.kv_connector_extra_config = {"mode": "standalone", "endpoint": "/run/kv/a.grpc.sock"}
-    assert plugin._has_lasting_pool(given) == bool(module or not has_own_umbp(vllm.__version__))
+    assert plugin._has_lasting_pool(given) == (name == "UMBPConnector")

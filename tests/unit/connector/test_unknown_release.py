@@ -55,7 +55,6 @@ for transfer in (
     ours,
     ours | {"kv_connector_module_path": "umbp.connector"},
     ours | {"kv_connector_module_path": "umbp.connector.connector"},
-    {"kv_connector": "UMBPStoreConnector", "kv_connector_module_path": "umbp.connector"},
     {"kv_connector": "MultiConnector", "kv_connector_extra_config": several},
 ):
     with pytest.raises(ConfigError, match=rf"^vLLM {sys.argv[1]} is not supported .* to try$"):

@@ -82,8 +82,7 @@ def test_no_other_module_asks_which_vllm_it_runs_on() -> None:
     found = [
         f"{path.relative_to(PACKAGE)}: {match.group()}"
         for path in sorted(PACKAGE.rglob("*.py"))
-        # umbp.compat inspects backends.
-        if path.parent.name not in ("vllm_compat", "compat")
+        if path.parent.name != "vllm_compat"
         for match in PROBES.finditer(path.read_text(encoding="utf-8"))
     ]
     assert found == []

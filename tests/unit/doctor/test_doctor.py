@@ -96,23 +96,21 @@ def test_an_unknown_vllm_fails_only_if_the_engine_refuses_it(host, allowed, leve
     assert_found(found("vLLM", host), level, "0.99.0 is not supported")
 
 
+@pytest.mark.parametrize("is_listed", [False, True])
+@pytest.mark.parametrize("module", [None, "umbp.connector"])
 @pytest.mark.parametrize(
-    ("name", "module", "version", "level", "said"),
-    [
-        ("UMBPConnector", None, "0.35.0", "ok", "UMBPConnector"),
-        ("UMBPStoreConnector", "umbp.connector", "0.35.0", "warn", "the old name"),
-        ("UMBPStoreConnector", None, "0.33.0", "warn", "the old name"),
-        ("UMBPStoreConnector", None, "0.34.0", "fail", "would run its own"),
-    ],
+    ("name", "level"), [("UMBPConnector", "ok"), ("UMBPStoreConnector", "fail")]
 )
-def test_a_name_that_means_another_connector_is_found(
-    host: FakeHost, name: str, module: str | None, version: str, level: str, said: str
-) -> None:
-    host.versions = {"vllm": version}
+def test_a_name_that_means_another_connector_is_found(host, name, level, module, is_listed):
     transfer = {**TRANSFER, "kv_connector": name, "kv_connector_module_path": module}
-    outcome = found("connector", host, transfer)
-    assert_found(outcome, level, said)
-    assert level == "ok" or '"kv_connector": "UMBPConnector"' in outcome[1]
+    if is_listed:
+        listed = {"connectors": [TRANSFER | {"kv_connector": "UMBPStoreConnector"}, transfer]}
+        transfer = TRANSFER | {
+            "kv_connector": "MultiConnector",
+            "kv_connector_extra_config": listed,
+        }
+    advice = '"kv_connector": "UMBPConnector"' if level == "fail" else name
+    assert_found(found("connector", host, transfer), level, advice)
 
 
 @pytest.mark.parametrize(

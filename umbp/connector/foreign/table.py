@@ -105,6 +105,7 @@ TABLE: Final[Mapping[str, Meaning]] = {
     "ranged_scratch_size": Same("ranged_scratch_bytes", tunes=True),
     "dram_use_shared_memory": _if_true(_PRIVATE),
     "dram_shm_name": _PRIVATE,
+    "lookup_instance": Tuning("umbp itself tells the engines of a host apart"),
     "lookup_workers": Tuning("umbp has its own threads for lookups"),
     "lazy_offload_max_blocks": Tuning("umbp itself finds how far ahead it must store"),
     "kv_event_max_objects": _EVENTS,

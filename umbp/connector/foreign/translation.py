@@ -110,7 +110,7 @@ def translate(
     if "cpu_bytes_to_use_per_rank" in foreign:
         foreign.pop("cpu_bytes_to_use", None)  # As in vLLM.
     meanings = {name: _meaning(name, value) for name, value in foreign.items()}
-    is_shared = SharedOptions in types  # Another package's backend may have its name.
+    is_shared = backend == "shared"
     if is_shared:
         meanings |= _sizes_of_host(result, foreign, rank_count)
     if backend == "memory" or is_shared:

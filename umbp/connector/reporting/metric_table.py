@@ -17,7 +17,6 @@ from typing import Final
 import attrs
 
 from umbp.backends.disk_state import DiskState
-from umbp.connector.reporting.compat import OLD_STATES
 from umbp.fsm import LeaseKind, RequestState, Wait
 
 PREFIX: Final = "vllm:umbp_"
@@ -37,7 +36,6 @@ WAIT_GAUGES: Final = {
 }
 """The name of the reported value for each request state and wait. It is also the labels."""
 
-_OLD_WAIT_GAUGES: Final = tuple(f"{state.value} head_start" for state in LIVE_STATES)
 
 RESULTS: Final = ("found", "missed")
 
@@ -373,17 +371,9 @@ METRICS: Final = (
     ),
     _gauge(
         "live_requests",
-        {name: name for name in (*WAIT_GAUGES.values(), *_OLD_WAIT_GAUGES)},
-        "Requests by their state and by the reason why they wait. Each request counts once. "
-        "Only umbp 0.12 reports the wait `head_start`.",
+        {name: name for name in WAIT_GAUGES.values()},
+        "Requests by their state and by the reason why they wait. Each request counts once.",
         labels="state wait",
-    ),
-    _gauge(
-        "requests",
-        {f"requests_{state.value}": state.value for state in LIVE_STATES} | OLD_STATES,
-        "Deprecated: use `live_requests`. Requests in each state, from their first lookup. "
-        "`lookup` is the sum of the first three, and `lookup_offset` is its negative.",
-        labels="state",
     ),
     _gauge(
         "open_transfers",

@@ -3,7 +3,3 @@
 
 It gathers facts for the core, and carries out commands. Begin with ``side``.
 """
-
-from umbp.compat.imports import keep_old_names
-
-keep_old_names(__name__)

@@ -15,7 +15,6 @@ from umbp.backends.host.rocm import is_rocm
 from umbp.backends.lookup.ports import RemoteSocket
 from umbp.backends.lookup.sockets import private_directory_of, socket_path
 from umbp.backends.registry import find_backend, installed_backends
-from umbp.compat.options import RETIRED
 from umbp.connector.foreign.translation import (
     DEFAULT_BACKEND,
     FOREIGN_NAMES,
@@ -244,7 +243,7 @@ def _refuse_options_of_other_backends(
 ) -> None:
     """Raises ``ConfigError`` for an option that only other backends of umbp have, naming those."""
     known = attrs.fields_dict(ConnectorOptions) | attrs.fields_dict(backend.options_type)
-    for key in (key for key in raw if key not in known and key not in RETIRED):
+    for key in (key for key in raw if key not in known):
         own = [one.name for one in installed_backends() if one.distribution == "umbp"]
         if having := [
             one for one in own if key in attrs.fields_dict(find_backend(one).options_type)

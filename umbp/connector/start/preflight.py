@@ -8,12 +8,8 @@ The doctor has no ``VllmConfig``. If a check reads another setting of vLLM, add 
 from collections.abc import Callable
 from typing import Any
 
-import attrs
-
 from umbp.backends.base import Backend
-from umbp.backends.compat.api1 import for_changing_weights
 from umbp.backends.registry import find_backend
-from umbp.connector import vllm_compat
 from umbp.connector.start.bound_pools import warn_of_bound_workers
 from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.start.support import (
@@ -42,8 +38,6 @@ def check_engine(
     if kv_cache_config is not None and (why := why_states_are_wrong(vllm_config, kv_cache_config)):
         raise ConfigError(why)
     config = ConnectorConfig.from_vllm(vllm_config, find)
-    if vllm_config.model_config.enable_sleep_mode or vllm_compat.may_change_weights(vllm_config):
-        config = attrs.evolve(config, backend=for_changing_weights(config.backend))
     site = config.check_host(
         vllm_config.parallel_config,
         has_started=kv_cache_config is not None,

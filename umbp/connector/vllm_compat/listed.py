@@ -3,12 +3,16 @@
 
 from typing import Any, Final, NamedTuple
 
-from umbp.connector.vllm_compat import has_own_umbp
 from umbp.connector.vllm_compat.patching import calling_owner
-from umbp.connector.vllm_compat.running import full_version
 
 CONNECTOR: Final = "UMBPConnector"
-OLD_CONNECTOR: Final = "UMBPStoreConnector"
+STORE_CONNECTOR: Final = "UMBPStoreConnector"
+"""vLLM's own connector for MORI, since vLLM 0.34. Users mistake it for umbp's."""
+
+NOT_OURS: Final = (
+    f"kv_connector {STORE_CONNECTOR} is the name of vLLM's own connector; for umbp, set "
+    f'"kv_connector": "{CONNECTOR}"'
+)
 
 
 class Listed(NamedTuple):
@@ -19,6 +23,7 @@ class Listed(NamedTuple):
     options: dict[str, Any]
     depth: int
     role: str | None = None
+    module: str | None = None
 
 
 def listed_connectors(transfer: object, depth: int = 0) -> list[Listed]:
@@ -33,12 +38,8 @@ def listed_connectors(transfer: object, depth: int = 0) -> list[Listed]:
     if name == "MultiConnector":
         children = extra.get("connectors") or ()
         return [one for child in children for one in listed_connectors(child, depth + 1)]
-    if module := given.get("kv_connector_module_path"):
-        has_our_class = module.partition(".")[0] == "umbp"
-    else:
-        has_our_class = not has_own_umbp(full_version())
-    is_ours = name == CONNECTOR or (name == OLD_CONNECTOR and has_our_class)
-    return [Listed(name, is_ours, extra, depth, given.get("kv_role"))]
+    module = given.get("kv_connector_module_path")
+    return [Listed(name, name == CONNECTOR, extra, depth, given.get("kv_role"), module)]
 
 
 def engine_config(vllm_config: Any) -> Any:

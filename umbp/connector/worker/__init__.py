@@ -5,7 +5,3 @@ It gives jobs to the backend, and reports how they end. Begin with ``side``, whi
 Its parts are ``transfers``, ``outbox``, ``keys``, ``epochs``, ``sleep``, ``evictions`` and
 ``refreshes``. ``layers`` and ``stages`` run overlapped loads, and ``parts`` opens everything.
 """
-
-from umbp.compat.imports import keep_old_names
-
-keep_old_names(__name__)

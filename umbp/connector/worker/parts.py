@@ -14,8 +14,8 @@ from umbp.backends.base import (
     KVMemory,
     ObjectLayout,
     WorkerPool,
+    implements,
 )
-from umbp.backends.compat.pools import implements
 from umbp.backends.copying.streams import sleeping_event
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.layered import SPAN_ALIGNMENT_BYTES
