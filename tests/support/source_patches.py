@@ -17,7 +17,7 @@ WRITES, REPLACES, FINDS = "writes", "replaces", "finds"
 COMPUTED = "<computed>"
 """Stands for a name that the source does not spell out."""
 
-_MEETS_VLLM = ("connector/", "doctor/", "cli/engine.py")
+_MEETS_VLLM = ("connector/", "doctor/", "demo/engine.py")
 """Elsewhere, an argument without a type is JSON or an object of MORI."""
 _UNTYPED = re.compile(r"\b(Any|object|type|ModuleType)\b")
 _VLLM_FIELDS = {"_scheduler", "_manager", "_worker", "vllm_config", "_vllm_config", "block_pool"}

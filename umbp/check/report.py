@@ -2,6 +2,7 @@
 """Sums up what a check has found, as JSON and as a table."""
 
 import statistics
+import sys
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -12,6 +13,7 @@ from umbp.check.compare import distance, limits_of, unrelated_distance
 from umbp.check.engine import Outcome
 from umbp.check.run import Findings
 from umbp.check.verdict import PromptGroup, Verdict
+from umbp.utils.console import open_console, print_rows, say
 
 COLUMNS: Final = (
     "",
@@ -184,3 +186,20 @@ def _engine(outcome: Outcome) -> dict[str, object]:
         "limits": group and attrs.asdict(limits_of(group.trials)),
         "unrelated_distance": group and unrelated_distance(group.trials),
     }
+
+
+def print_findings(findings: Findings) -> None:
+    for outcome in findings.outcomes:
+        if len(findings.outcomes) > 1:
+            say("", f"engine {outcome.engine}: {outcome.verdict.result.name.lower()}")
+        if outcome.conversations is not None:
+            say()
+            rows = table(outcome)
+            console = open_console(sys.stdout)
+            console.width = max(console.width, 120)  # A narrow table would cut numbers short.
+            print_rows(console, COLUMNS, rows, numbers=True)
+            say("", *notes(outcome))
+    verdict = findings.verdict
+    say("", f"{verdict.result.name.lower()}: {verdict.cause}")
+    if verdict.step:
+        say(f"next: {verdict.step}")

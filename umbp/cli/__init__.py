@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The command ``umbp``. Nothing here imports vLLM, torch or transformers at module level."""
+"""The arguments of the command ``umbp``. Each command imports its package only when it runs."""

@@ -2,14 +2,11 @@
 """``umbp check``: tests the restores of a running server."""
 
 import sys
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from umbp.cli.console import open_console, print_json, print_rows, progress_line, say
-
-if TYPE_CHECKING:
-    from umbp.check.run import Findings
+from umbp.utils.console import print_json, progress_line, say
 
 
 def check(
@@ -68,24 +65,5 @@ def check(
     if as_json:
         print_json(report.as_json(findings))
     else:
-        _print(findings)
+        report.print_findings(findings)
     return findings.verdict.result.value
-
-
-def _print(findings: "Findings") -> None:
-    from umbp.check import report
-
-    for outcome in findings.outcomes:
-        if len(findings.outcomes) > 1:
-            say("", f"engine {outcome.engine}: {outcome.verdict.result.name.lower()}")
-        if outcome.conversations is not None:
-            say()
-            rows = report.table(outcome)
-            console = open_console(sys.stdout)
-            console.width = max(console.width, 120)  # A narrow table would cut numbers short.
-            print_rows(console, report.COLUMNS, rows, numbers=True)
-            say("", *report.notes(outcome))
-    verdict = findings.verdict
-    say("", f"{verdict.result.name.lower()}: {verdict.cause}")
-    if verdict.step:
-        say(f"next: {verdict.step}")

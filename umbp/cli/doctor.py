@@ -1,25 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
 """``umbp doctor``: checks a machine and a configuration."""
 
-import os
-import shutil
 import sys
-import textwrap
-from collections import Counter
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import Annotated, Literal
 
 import attrs
 import typer
 
-from umbp.cli.console import print_json, say
 from umbp.cli.numbers import prefill_speed
-from umbp.utils.text import as_text
-
-if TYPE_CHECKING:
-    from umbp.doctor.finding import Finding
-
-_COLOURS: Final = {"ok": "green", "warn": "yellow", "fail": "red"}
+from umbp.utils.console import print_json, say
 
 
 def doctor(
@@ -81,6 +70,7 @@ def doctor(
     from umbp.doctor.gpu import examine_gpus
     from umbp.doctor.host import Host
     from umbp.doctor.plan import read_plan
+    from umbp.doctor.report import print_findings, to_json
     from umbp.doctor.table import examine
 
     plan = read_plan(
@@ -102,38 +92,5 @@ def doctor(
     if as_json:
         print_json(to_json(findings))
     else:
-        shown = [one for one in findings if show_all or one.level is not Level.SKIP]
-        sys.stdout.writelines(f"{line}\n" for line in _lines(shown))  # With colors.
-        counts = Counter(finding.level for finding in findings)
-        hidden = " (not run; --all says why)" * (shown != findings)
-        say(", ".join(f"{counts[level]} {level.value}" for level in Level) + hidden)
+        print_findings(findings, show_all=show_all)
     return 1 if any(finding.level is Level.FAIL for finding in findings) else 0
-
-
-def to_json(findings: Sequence["Finding"]) -> dict[str, Any]:
-    return {
-        "ok": all(finding.level.value != "fail" for finding in findings),
-        "findings": [attrs.asdict(one) | {"level": one.level.value} for one in findings],
-    }
-
-
-def _lines(findings: Sequence["Finding"]) -> Iterator[str]:
-    """Yields each finding and its advice as text. On a terminal, wraps and colors the text."""
-    is_terminal = sys.stdout.isatty()
-    columns = shutil.get_terminal_size().columns if is_terminal else sys.maxsize
-    width = max((len(finding.subject) for finding in findings), default=0)
-    indent = " " * (width + 8)
-    for finding in findings:
-        level = finding.level.value
-        head = f"{level:<4}  {finding.subject:<{width}}  "
-        text = _fill(finding.what, columns, head, indent)
-        if is_terminal and "NO_COLOR" not in os.environ:
-            text = typer.style(level, fg=_COLOURS.get(level)) + text.removeprefix(level)
-        yield text
-        if finding.advice:
-            yield _fill(finding.advice, columns, f"{indent}-> ", f"{indent}   ")
-
-
-def _fill(text: str, columns: int, first: str, rest: str) -> str:
-    lines = textwrap.wrap(text, columns, initial_indent=first, subsequent_indent=rest)
-    return "\n".join(map(as_text, lines))

@@ -7,8 +7,8 @@ from typing import Annotated, Final
 
 import typer
 
-from umbp.cli.console import say
 from umbp.errors import ConfigError
+from umbp.utils.console import say
 
 _FOLDER: Final = Path(__file__).parents[1] / "files"
 """In a clone, it has links into dashboards/ and deploy/. A wheel has the files themselves."""

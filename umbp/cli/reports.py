@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from umbp.cli.console import say
 from umbp.errors import ConfigError
+from umbp.utils.console import say
 
 MANIFESTS: Final = "*.manifest.json"
 LOOKUPS: Final = "*.lookups.jsonl"

@@ -1,29 +1,20 @@
 # SPDX-License-Identifier: Apache-2.0
 """``umbp size``: finds out which pool size real traffic needs."""
 
-import contextlib
 import re
-import sys
-import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import attrs
 import typer
 
-from umbp.cli.console import print_json, progress_line, say
 from umbp.cli.numbers import number_flag, prefill_speed
 from umbp.errors import ConfigError
 from umbp.options import format_size
+from umbp.utils.console import print_json
 from umbp.utils.values import parse_count, parse_rate, parse_size
 
-if TYPE_CHECKING:
-    from umbp.connector.kv.pool_sizes import PoolSizes
-    from umbp.doctor.plan import EnginePlan
-    from umbp.sizing.log import Progress
-
-_AUTO: Final = "auto"
 _REPLICAS_MAX: Final = 100_000
 
 
@@ -134,24 +125,11 @@ def size(
     are still on the GPU, how many umbp restores, and how many vLLM prefills. Also sizes a disk,
     and compares sticky routing, random routing and a shared pool for several replicas.
     """
-    from umbp import sizing
-    from umbp.backends.host.disk import DEFAULT_WRITE_BYTES_PER_S
-    from umbp.cli.size_disk import READ_FLAG, WRITE_OPTION
-    from umbp.cli.size_plan import (
-        count_engines,
-        driver_limit,
-        joins_server,
-        pool_option,
-        read_deployment,
-        warn_of_hosts,
-        warn_of_integrated_gpu,
-    )
-    from umbp.cli.size_report import SizeQuestion, SizeReport
     from umbp.doctor.config_file import read_config_file
-    from umbp.doctor.paying_rate import paying_rate
     from umbp.doctor.plan import read_plan
-    from umbp.sizing.disk_limits import DiskLimits
-    from umbp.sizing.forecast import Forecast
+    from umbp.sizing import read_log
+    from umbp.sizing.disk_speed import READ_FLAG
+    from umbp.sizing.run import AUTO_DISK, SizeFlags, run_size
 
     file = read_config_file(config)
     if prefix_match_unit:
@@ -173,23 +151,13 @@ def size(
     if disk_read_bytes_per_second is not None:
         read_rate = int(number_flag(READ_FLAG, disk_read_bytes_per_second, parse_rate))
     sizes = _parse_sizes("--pool", pool)
-    disks = [] if disk in (_AUTO, "none") else list(filter(None, _parse_sizes("--disk", disk)))
-    disk_bytes = 0 if disk else pool_option(plan, "disk_capacity_bytes")
-    has_budget = bool(pool_option(plan, "has_write_budget"))
-    write_rate = pool_option(plan, WRITE_OPTION) or DEFAULT_WRITE_BYTES_PER_S * has_budget
-    if (disks or disk == _AUTO) and not write_rate:
-        raise ConfigError(f"--disk {disk}: backend {plan.backend_name} has no disk; omit the flag")
-    has_disk = bool(disks or disk_bytes) or disk == _AUTO
-    kv, warnings = _kv_sizes(plan, bytes_per_token, bytes_per_state)
-    warnings += _without_unit("--pool", pool, sizes, "GiB")
+    disks = [] if disk in (AUTO_DISK, "none") else list(filter(None, _parse_sizes("--disk", disk)))
+    token_bytes, state_bytes = _parse_kv_sizes(bytes_per_token, bytes_per_state)
+    warnings = _without_unit("--pool", pool, sizes, "GiB")
     warnings += _without_unit("--disk", disk, disks, "GiB")
     warnings += _without_unit(READ_FLAG, disk_read_bytes_per_second, [read_rate or 0], "MiB")
-    warnings += _without_unit("--bytes-per-token", bytes_per_token, [kv.token_bytes], "KiB")
-    warnings += _without_unit("--bytes-per-state", bytes_per_state, [kv.state_bytes], "KiB")
-    if read_rate and not has_disk:
-        warnings.append(f"{READ_FLAG} has no effect without a disk; see --disk")
-    if exact and kv.state_bytes:
-        warnings.append(f"--exact has no effect for a model with {kv.state_name}")
+    warnings += _without_unit("--bytes-per-token", bytes_per_token, [token_bytes or 0], "KiB")
+    warnings += _without_unit("--bytes-per-state", bytes_per_state, [state_bytes], "KiB")
     fields = {
         "time": time_field,
         "input": input_field,
@@ -199,8 +167,23 @@ def size(
         "cached": cached_field,
         "replica": replica_field,
     }
-    with _long_work(log_files) as progress:
-        log = sizing.read_log(
+    flags = SizeFlags(
+        log_files=log_files,
+        gpu_tokens=room,
+        token_bytes=token_bytes,
+        state_bytes=state_bytes,
+        pools=sizes,
+        disk=disk,
+        disks=disks,
+        read_rate=read_rate,
+        replicas=replicas,
+        exact=exact,
+        warnings=warnings,
+    )
+    report = run_size(
+        plan,
+        flags,
+        lambda progress: read_log(
             log_files,
             block_tokens,
             fields={field: name for field, name in fields.items() if name},
@@ -208,40 +191,8 @@ def size(
             new_tokens_only=new_tokens_only,
             only_model=only_model,
             progress=progress,
-        )
-    log.notes.warnings.extend(plan.file.misspelt_flags() + warnings)
-    count = count_engines(plan, log, replicas)
-    warn_of_hosts(plan, log, count.engines)
-    warn_of_integrated_gpu(log)
-    pays = paying_rate(plan, kv)
-    speed = DiskLimits(
-        token_bytes=pays.token_bytes,
-        write_bytes_per_s=write_rate,
-        read_bytes_per_s=read_rate,
-        least_bytes_per_s=0 if plan.restores_slow_disk else pays.bytes_per_s,
+        ),
     )
-    deployment = attrs.evolve(read_deployment(plan, kv, room, count), disk_limits=speed)
-    question = SizeQuestion(
-        pools=sizes,
-        disks=disks,
-        has_disk=has_disk,
-        disk_bytes=disk_bytes,
-        backend=plan.backend_name,
-        names_backend="backend" in plan.raw,
-        tokens_per_s=plan.prefill_tokens_per_s,
-        joins_server=joins_server(plan),
-        has_write_budget=has_budget,
-        pays=pays,
-        engines_from=count.source,
-        is_data_parallel=plan.file.count("data-parallel-size") > 1,
-        knows_blocks=bytes_per_token is None,
-        driver=driver_limit(plan, count.engines),
-    )
-    shown = _warn(log.notes.lines())
-    with _long_work(log_files) as progress:
-        forecast = Forecast(log, deployment, progress, exact=exact)
-        report = SizeReport(forecast, question)
-    _warn(log.notes.lines()[shown:])
     if as_json:
         print_json(report.as_json())
     else:
@@ -249,24 +200,14 @@ def size(
     return 0
 
 
-def _warn(lines: Sequence[str]) -> int:
-    for line in lines:
-        say(f"warning: {line}", file=sys.stderr)
-    return len(lines)
-
-
-@contextlib.contextmanager
-def _long_work(log_files: Sequence[Path]) -> Iterator["Progress"]:
-    from umbp.sizing.reader import LESS_MEMORY
-
-    try:
-        with progress_line(sys.stderr) as progress:
-            yield progress
-    except MemoryError as error:
-        # The message needs memory, too.
-        error.__context__ = None
-        traceback.clear_frames(error.__traceback__)
-        raise ConfigError(f"{log_files[0]}: umbp ran out of memory; {LESS_MEMORY}") from None
+def _parse_kv_sizes(token: str | None, state: str | None) -> tuple[int | None, int]:
+    if token is None:
+        if state is not None:
+            raise ConfigError(f"--bytes-per-state is {state}, so give --bytes-per-token, too")
+        return None, 0
+    state_bytes = int(number_flag("--bytes-per-state", state or 0, parse_size, least=0))
+    least = 0 if state_bytes else 1
+    return int(number_flag("--bytes-per-token", token, parse_size, least=least)), state_bytes
 
 
 def _parse_tokens(text: str) -> int:
@@ -293,40 +234,3 @@ def _without_unit(flag: str, text: str | None, sizes: Sequence[int], unit: str) 
         f"{flag} {text}: a number without a unit counts bytes, so umbp read {format_size(size)}; "
         f"write each size with its unit, such as {plain[0].strip()}{unit}"
     ]
-
-
-def _kv_sizes(
-    plan: "EnginePlan", token: str | None, state: str | None
-) -> tuple["PoolSizes", list[str]]:
-    """Returns the sizes from the flags or from the model, and warnings."""
-    from umbp.connector.kv.pool_sizes import PoolSizes
-    from umbp.doctor.host import Host
-    from umbp.doctor.model_sizes import UnsupportedModel, model_sizes
-    from umbp.model_config import UnknownSize
-
-    if token is not None:
-        state_bytes = int(number_flag("--bytes-per-state", state or 0, parse_size, least=0))
-        token_bytes = number_flag(
-            "--bytes-per-token", token, parse_size, least=0 if state_bytes else 1
-        )
-        unit = plan.file.count("prefix-match-unit") if state_bytes else 1
-        sizes = PoolSizes(int(token_bytes), state_bytes, block_tokens=unit, unit_tokens=unit)
-        warning = (
-            "--bytes-per-state assumes that a hit can end anywhere, so with long blocks the result "
-            "is too high; give --model, or the block length of umbp's startup log line as "
-            "--prefix-match-unit"
-        )
-        return sizes, [warning] if state_bytes and unit == 1 else []
-    if state is not None:
-        raise ConfigError(f"--bytes-per-state is {state}, so give --bytes-per-token, too")
-    if not plan.model:
-        raise ConfigError("say how large the KV of a token is: --model DIR or --bytes-per-token N")
-    try:
-        return model_sizes(Host(), plan)
-    except UnsupportedModel as error:
-        raise ConfigError(f"--model {plan.model}: {error}") from error
-    except UnknownSize as error:
-        raise ConfigError(
-            f"--model {plan.model}: cannot tell the KV size ({error}); you can also take "
-            "--bytes-per-token and --bytes-per-state from umbp's startup log line"
-        ) from error

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from umbp.cli.console import say
 from umbp.cli.reports import TRACES, newest, reports_in
 from umbp.errors import ConfigError
+from umbp.utils.console import say
 
 if TYPE_CHECKING:
     from umbp.trace.replay import Played

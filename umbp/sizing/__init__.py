@@ -31,6 +31,9 @@ A file passes through these modules in order:
 Beside these steps, ``load_generators`` knows the fields of AIPerf and inference-perf, ``trimming``
 finds clients that drop old messages, ``lives`` finds replicas that start or stop, and
 ``disk_limits`` limits what a disk delivers.
+
+``run`` is the command ``umbp size``. It reads the ``deployment`` from the engine's configuration,
+and makes the ``report``, whose advice on disks is from ``disk_speed`` and ``disk_writes``.
 """
 
 from umbp.sizing.fields import Line

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from umbp.cli.chat_model import fetch_model
+from umbp.demo.chat_model import fetch_model
 from umbp.errors import ConfigError
 
 CONSOLE = Console(file=io.StringIO())

@@ -12,12 +12,12 @@ import pytest
 from cli_calls import usage_error
 
 import umbp
-from umbp.backends import registry
 from umbp.backends.base import BACKEND_API, Backend
 from umbp.backends.memory import MemoryOptions
 from umbp.backends.registry import InstalledBackend
-from umbp.cli import engine, listing
 from umbp.cli.main import EXIT_USAGE, main
+from umbp.demo import engine
+from umbp.doctor import listing
 from umbp.errors import BackendUnavailable, ConfigError
 
 
@@ -140,7 +140,7 @@ class Lacking(Backend):
 
 def test_usability_gives_the_reason_on_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     installed = InstalledBackend("lacking", "some", "1", "some:Lacking")
-    monkeypatch.setattr(registry, "find_backend", lambda name: Lacking)
+    monkeypatch.setattr(listing, "find_backend", lambda name: Lacking)
     assert listing.usability(installed) == "no: libfoo is missing: pip install foo"
 
 
@@ -177,7 +177,7 @@ def test_options_of_a_broken_backend_do_not_hide_the_others(
     def find_backend(name: str) -> type:
         raise ConfigError(f"{name} lacks a leg")
 
-    monkeypatch.setattr(registry, "find_backend", find_backend)
+    monkeypatch.setattr(listing, "find_backend", find_backend)
     assert main(["options"]) == 0
     output, error = capsys.readouterr()
     assert "lookup_timeout_ms" in output

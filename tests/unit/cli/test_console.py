@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from umbp.cli.console import cache_directory, output_to_file, step
+from umbp.demo.engine_log import cache_directory, output_to_file
+from umbp.utils.console import step
 
 
 def test_a_step_is_one_line() -> None:

@@ -14,9 +14,10 @@ import attrs
 import pytest
 
 from umbp.check.text import ACCESS_CODE
-from umbp.cli import chat_model, demo_models, engine
-from umbp.cli.engine import RequestRecord
 from umbp.cli.main import main
+from umbp.demo import chat_model, engine
+from umbp.demo import models as demo_models
+from umbp.demo.engine import RequestRecord
 from umbp.errors import ConfigError
 
 ANSWER = (7, 3, 0, 5)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 import pytest
 
 from umbp.check.text import ACCESS_CODE, QUESTION, NeedleLog, write_log
-from umbp.cli.demo_text import fit_prompt
+from umbp.demo.prompt import fit_prompt
 
 
 def encode(messages: Sequence[Mapping[str, str]]) -> list[int]:

@@ -11,8 +11,8 @@ import pytest
 from request_logs import json_lines, table
 
 from umbp import sizing
-from umbp.cli.console import progress_line
 from umbp.cli.main import EXIT_USAGE, main
+from umbp.utils.console import progress_line
 
 TRACE = Path(__file__).with_name("size_trace.jsonl")
 BLOCK = 16

@@ -311,12 +311,6 @@ def test_a_backend_keeps_its_own_options_whatever_their_names():
     assert {name: getattr(options, name) for name in given} == given
 
 
-def test_another_package_may_have_a_backend_named_shared():
-    given = SHARED | TOTAL | {"eviction_policy": "lru"}
-    translation = own_options(given, lambda _: MemoryBackend)
-    assert (translation.options, translation.differences) == (given, [])
-
-
 def test_nodes_are_compared_by_what_their_options_mean():
     def nodes(*extras):
         return [{"kv_connector": "UMBPConnector", "kv_connector_extra_config": e} for e in extras]

@@ -191,7 +191,7 @@ def test_the_doctor_believes_pytorch(host):
 
 
 def test_a_server_without_a_disk_says_that_it_adds_no_room(host, capsys, monkeypatch):
-    monkeypatch.setattr("umbp.cli.serve._status_of", lambda *_, **__: 0)
+    monkeypatch.setattr("umbp.serve.servers._status_of", lambda *_, **__: 0)
 
     def said(command, *flags):
         address = f"--address=unix://{host.root}/run/a.grpc.sock"

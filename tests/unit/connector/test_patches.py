@@ -17,9 +17,9 @@ NO_PATCHES = {
     "backends/mori/": "argtypes restype environ cache_remote_fetches distributed dram_page_size "
     "enabled local_first node_id numa_nodes page_size ranged_locality_prefetch "
     "ranged_scratch_size standalone_process",
-    "cli/": "width __context__",
-    "compat/imports.py": "__dict__ meta_path modules",
-    "compat/lookups.py": "__init__",
+    "backends/cache/disk/inventory.py": "width",
+    "check/report.py": "width",
+    "sizing/run.py": "__context__",
     "connector/identity/tensor_use.py": "_getframe",
     "options.py": "maxother maxstring",
     "utils/text.py": "args exc_text msg",

@@ -510,7 +510,7 @@ def test_a_configuration_of_something_else_is_refused(config: dict[str, Any], wo
 
 
 def test_everything_is_written_as_json(host: FakeHost, capsys: pytest.CaptureFixture[str]) -> None:
-    from umbp.cli.doctor import to_json
+    from umbp.doctor.report import to_json
 
     host.python = (3, 9)
     findings = examine(host, read_plan({}))

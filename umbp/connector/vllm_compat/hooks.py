@@ -502,7 +502,7 @@ HOOKS: Final = (
          where=_IN_DRY_RUN),
     Hook("", "set vLLM's variables for umbp demo and umbp doctor",
          "e2e/test_demo.py", Stake.COMFORT, writes="environ", package="os", need=Need.TOOL,
-         where=f"cli/engine.py doctor/model_probe.py {_IN_PRETEND}"),
+         where=f"demo/engine.py doctor/model_probe.py {_IN_PRETEND}"),
 )
 # fmt: on
 

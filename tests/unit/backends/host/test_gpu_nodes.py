@@ -187,7 +187,7 @@ def test_numactl_that_names_gpus_gets_a_warning(host, pool, caplog, policy, warn
 @pytest.mark.parametrize("command", ["shared", "standalone"])
 def test_so_does_a_server_under_it(host, capsys, monkeypatch, command):
     gb200(host).write("proc/self/numa_maps", "aaaa0000 interleave:0-2,10,18,26 file=/python")
-    monkeypatch.setattr("umbp.cli.serve._status_of", lambda *_, **__: 0)
+    monkeypatch.setattr("umbp.serve.servers._status_of", lambda *_, **__: 0)
     assert serve(host, command, "256GiB") == 0
     assert "warning: numactl puts the pool on NUMA node 2,10,18,26" in capsys.readouterr().err
 

@@ -121,7 +121,7 @@ def test_memory_high_may_count_huge_pages(host, pool, caplog, is_counted):
 def test_a_server_knows_that_too(host, capsys, monkeypatch, command, is_counted):
     add_huge_pages(host, 320, is_counted=is_counted)
     set_high(host, 68)
-    monkeypatch.setattr("umbp.cli.serve._status_of", lambda *_, **__: 0)
+    monkeypatch.setattr("umbp.serve.servers._status_of", lambda *_, **__: 0)
     flags = [f"--address=unix://{host.root}/run/a.grpc.sock", "--capacity-bytes=320GiB"]
     assert main(["serve", command, *flags, "--use-hugepages"]) == 0
     assert ("memory.high" in capsys.readouterr().err) == is_counted

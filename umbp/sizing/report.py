@@ -8,14 +8,20 @@ from typing import TYPE_CHECKING, Any, Final
 import attrs
 
 from umbp.backends.host.amd_driver import LIFT_LIMIT
-from umbp.cli.console import open_console, print_rows, say
-from umbp.cli.size_disk import WRITE_OPTION, DiskRates, doubt_about_time, matters, note_about_time
-from umbp.cli.size_plan import DriverLimit
-from umbp.cli.size_writes import WORTH_HAVING, WriteAdvice, shared_write_limit, write_setting
 from umbp.doctor.paying_rate import PayingRate
 from umbp.options import format_size
+from umbp.sizing.deployment import DriverLimit
+from umbp.sizing.disk_speed import (
+    WRITE_OPTION,
+    DiskRates,
+    doubt_about_time,
+    matters,
+    note_about_time,
+)
+from umbp.sizing.disk_writes import WORTH_HAVING, WriteAdvice, shared_write_limit, write_setting
 from umbp.sizing.fleet import ENOUGH
 from umbp.sizing.forecast import DISTRIBUTED, LOGGED, SHARED, SPREAD, STICKY, Forecast, Hits
+from umbp.utils.console import open_console, print_rows, say
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 import attrs
 
 from umbp.backends.cache.disk.budget import VOLUMES_A_DAY
-from umbp.cli.size_disk import WRITE_OPTION, matters
 from umbp.options import format_size
+from umbp.sizing.disk_speed import WRITE_OPTION, matters
 from umbp.sizing.forecast import SHARED, Forecast, Hits
 from umbp.utils.shell import shell_word
 

@@ -4,8 +4,8 @@
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from umbp.cli.console import step
 from umbp.errors import ConfigError
+from umbp.utils.console import step
 
 if TYPE_CHECKING:
     from rich.console import Console

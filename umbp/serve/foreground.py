@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from umbp.cli.console import open_console, say, step
 from umbp.errors import BackendUnavailable
+from umbp.utils.console import open_console, say, step
 
 if TYPE_CHECKING:
     from umbp.backends.mori.child_process import ChildProcess
