@@ -354,6 +354,7 @@ class _WatchedEngine(OfferingEngine):
             for gauge in report["gauges"].values():
                 self._gauges.update(gauge["values"])
         blames = any(count for name, count in self._gauges.items() if " lookup" in name)
-        is_stale = blames and not self._gauges["requests_asking"]
+        asks = any(count for name, count in self._gauges.items() if name.startswith("asking "))
+        is_stale = blames and not asks
         self._stale_steps = self._stale_steps + 1 if is_stale else 0
         self._record.stale_steps = max(self._record.stale_steps, self._stale_steps)

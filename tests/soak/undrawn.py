@@ -185,7 +185,6 @@ SETTINGS: Final = (
         "umbp refuses the engine, or it shares nothing with other engines.",
         tests="""
         e2e/test_engine_refusals.py::test_a_mistake_is_found_before_vllm_starts_a_worker
-        cases/test_engine_arguments.py::test_an_engine_that_takes_new_weights_runs_an_old_backend_and_shares_nothing
         cases/test_theme_08_namespaces.py::test_case_8_8_hash_and_seed_are_part_of_the_namespace
         """,
     ),
