@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """Where the files of earlier releases are (``tests/releases/README.md``)."""
 
-import importlib.util
+import shutil
+import subprocess
 from pathlib import Path
-from types import ModuleType
 
 RELEASES = Path(__file__).resolve().parents[1] / "releases"
 
@@ -40,9 +40,14 @@ def install_backend(site: Path, name: str, target: str) -> None:
     (metadata / "entry_points.txt").write_text(f"[umbp.backends]\n{name} = {target}\n")
 
 
-def old_module(path: str) -> ModuleType:
-    """Runs a Python file of a release. Releases use the same names, so it is not imported."""
-    spec = importlib.util.spec_from_file_location(Path(path).stem, RELEASES / path)
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+def checkout(release: str, folder: Path, *paths: str) -> Path:
+    """Writes a release's files from git's history into ``folder``. Skips the test without it."""
+    import pytest
+
+    commit, archive = commit_of(release), folder / "all.zip"
+    command = ["git", "archive", f"--output={archive}", commit, *paths]
+    root = RELEASES.parents[1]
+    if not shutil.which("git") or subprocess.run(command, cwd=root, check=False).returncode:
+        pytest.skip(f"this copy of the project lacks commit {commit}")
+    shutil.unpack_archive(archive, folder)
+    return folder

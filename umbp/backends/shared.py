@@ -28,6 +28,7 @@ from umbp.backends.sharing.history import ServerHistory
 from umbp.backends.sharing.messages import Label
 from umbp.backends.sharing.options import SharedOptions
 from umbp.backends.sharing.pool import SharedPool
+from umbp.backends.sharing.probe import refuse_old_server
 from umbp.backends.sharing.server_disk import ServerDisk
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.utils.shell import shell_word
@@ -62,6 +63,8 @@ class SharedPoolBackend(Backend):
             return
         if own is not None or address.path.parent.exists():
             address.check_private()
+        if options.address:  # Otherwise, the address follows from the model.
+            refuse_old_server(address)
         memory = limits.memory_limits()
         driver = amd_driver(memory)
         counted = driver.of_shared_pool(site)

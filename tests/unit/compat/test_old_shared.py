@@ -1,35 +1,37 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Engines and servers of backend ``shared`` work with those of each release since 0.11, both ways.
+"""Engines and servers of backend ``shared`` work with those of each release since 0.13, both ways.
 
-The code of these releases comes from the history. Without one, these tests are skipped.
-CI runs them with the last release.
+An engine refuses older servers. The code of these releases comes from the history.
+Without one, these tests are skipped. CI runs them with the last release.
 """
 
 import ast
 import contextlib
 import os
-import shutil
 import subprocess
 import sys
 
 import psutil
 import pytest
 from disk_rig import prompt
-from old_releases import RELEASES, commit_of, since
+from old_releases import checkout, since
 from selection import xslow_but
 from shared_rig import Host, clean, end, epoch_of, stopped
 from waiting import until
 
-from umbp.backends.base import Prefix, PrefixUse
+from umbp.backends.base import HostSite, Prefix, PrefixUse
 from umbp.backends.shared import SharedPoolBackend
 from umbp.backends.sharing import probe
+from umbp.backends.sharing.settings import PoolSettings
 from umbp.doctor import shared_pool
 from umbp.doctor.finding import Level
-from umbp.errors import BackendError
+from umbp.errors import BackendError, ConfigError
 
 pytestmark = pytest.mark.slow
 
-MIXED = since("0.11.0")
+MIXED = since("0.13.0")
+PATHS = ("umbp", "tests/support")
+"""The package of a release, and the rigs of its tests."""
 
 ENGINE = """
 import os, sys, umbp
@@ -52,15 +54,12 @@ for line in sys.stdin:
 
 @pytest.fixture(scope="module", params=xslow_but(MIXED, MIXED[-1]))
 def old(request, tmp_path_factory):
-    """A folder with the package of a release, and with the rigs of its tests."""
-    folder, commit = tmp_path_factory.mktemp("release") / request.param, commit_of(request.param)
-    folder.mkdir()
-    command = ["git", "archive", f"--output={folder}/all.zip", commit, "umbp", "tests/support"]
-    root = RELEASES.parents[1]
-    if not shutil.which("git") or subprocess.run(command, cwd=root, check=False).returncode:
-        pytest.skip(f"this copy of the project lacks commit {commit}")
-    shutil.unpack_archive(folder / "all.zip", folder)
-    return folder
+    return checkout(request.param, tmp_path_factory.mktemp("release"), *PATHS)
+
+
+@pytest.fixture(scope="module", params=xslow_but(["0.11.0", "0.12.0"], "0.12.0"))
+def too_old(request, tmp_path_factory):
+    return checkout(request.param, tmp_path_factory.mktemp("release"), *PATHS)
 
 
 @pytest.fixture
@@ -124,8 +123,7 @@ def test_an_old_engine_hears_from_a_new_server_that_the_disk_lacks_its_reset(hos
 
 
 def test_a_new_engine_finds_out_that_the_disk_of_an_old_server_lacks_its_reset(host, old):
-    # A server of 0.11 does not say it, so the engine looks for itself.
-    reason = f"the server does not {'have' if old.name == '0.11.0' else 'find'} its folder"
+    reason = "the server does not find its folder"
     (volume := host.folder / "volume").mkdir()
     disk = host.disk() | {"disk_path": volume / "kv"}
     server, source = host.serve(release=old, **disk), epoch_of(host)
@@ -169,10 +167,30 @@ def test_a_new_server_holds_the_waiting_prompt_of_an_old_engine(host, old):
     assert (rank.hit(prompt(0)), rank.hit(prompt(1))) == (16, 0)
 
 
-def test_a_server_has_a_history_since_0_13(host, old):
-    server = host.serve(release=old, **host.disk())
+def test_a_new_engine_shares_the_history_of_an_old_server(host, old):
+    host.serve(release=old)
     with contextlib.closing(SharedPoolBackend.open_history(host.options(None), b"")) as history:
-        assert history.is_complete == (old.name in since("0.13.0"))
-        end(server)
-        host.serve()
-        until(lambda: history.is_complete)
+        assert history.is_complete
+
+
+def test_an_engine_refuses_a_server_that_is_too_old_but_not_its_successor(host, too_old):
+    server, options = host.serve(release=too_old), host.options(None)
+    one_line = rf"^[^\n]*{host.address}[^\n]*restart it[^\n]*$"
+    with pytest.raises(ConfigError, match=one_line):
+        SharedPoolBackend.check_host(options, HostSite(rank_count=1))
+    with pytest.raises(ConfigError, match=one_line):
+        host.rank(options)
+    end(server)
+    assert PoolSettings.read(host.address)  # It has left them behind.
+    SharedPoolBackend.check_host(options, HostSite(rank_count=1))
+    host.serve()
+    assert host.rank(options).has_server
+
+
+def test_a_running_engine_does_not_join_a_server_that_is_too_old(host, too_old, caplog):
+    server = host.serve()
+    rank = host.rank(host.options(None))
+    end(server)
+    host.serve(release=too_old)
+    until(lambda: "restart it" in caplog.text)
+    assert not rank.has_server

@@ -52,7 +52,6 @@ class ServerHistory(History):
 
     def _use_server(self) -> None:
         settings = PoolSettings.read(self._address)
-        # An earlier release would take this request for the errand of a reset.
         if settings is None or settings.history_bytes != HISTORY_BYTES:
             return
         with contextlib.closing(ServerLink(self._address, self._is_closed)) as link:

@@ -16,6 +16,7 @@ from umbp.backends.shared_epoch import EpochStart
 from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.link import ServerLink
 from umbp.backends.sharing.messages import POLL_S, Join, Place, Poll
+from umbp.backends.sharing.probe import refuse_old_server
 from umbp.backends.sharing.session import Session
 from umbp.backends.sharing.tally import PoolTally
 from umbp.errors import BackendUnavailable
@@ -132,6 +133,7 @@ class Member:
         self._link = ServerLink(self._address, self._is_closed)
         try:
             place = self._link.join(self._join, patience_s)
+            refuse_old_server(self._address)
             self._poll(patience_s)
             self.session = self._open_session(place, pause)
         except BaseException:

@@ -122,8 +122,7 @@ class Welcome(msgspec.Struct, frozen=True):
         place: The location of the rank's pool, once the rank is admitted.
         refusal: Why the server refuses, and the cure.
         work: What the server must finish before it admits the rank.
-        is_saved: Whether the disk has the reset. A server of 0.11 never sets this, and may accept
-            the errand although its disk lacks the reset.
+        is_saved: Whether the disk has the reset.
     """
 
     place: Place | None = None

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Asks a server and each of its pools for a sign of life, as those of 0.11 give it, too.
+"""Asks a server and each of its pools for a sign of life, and refuses a server that is too old.
 
 Linux accepts connections for a stopped process, so a listening socket proves nothing.
 """
@@ -13,6 +13,7 @@ from typing import Final
 from umbp.backends.cache.client import CacheClient
 from umbp.backends.lookup.sockets import listener
 from umbp.backends.sharing.address import Address
+from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import BackendError, ConfigError
 
 ANSWER_S: Final = 5.0
@@ -28,6 +29,21 @@ def silent_part(address: Address) -> str:
         if is_pool and listener(path) is not None and not _pool_answers(path):
             return f"{_who(path)}, which has the pool of rank {rank} at {address}, does not answer"
     return ""
+
+
+def refuse_old_server(address: Address) -> None:
+    """Raises ``ConfigError`` for a server before 0.13, whose messages have today's version."""
+
+    def is_old() -> bool:
+        settings = PoolSettings.read(address)
+        return settings is not None and not settings.history_bytes
+
+    # A new server replaces the settings of the last one before it answers.
+    if is_old() and _server_answers(address.path) and is_old():
+        raise ConfigError(
+            f"the server at {address} is from umbp 0.12 or earlier, and too old for this engine; "
+            "restart it with this release, or stop the engines that have started it"
+        )
 
 
 def _server_answers(path: Path) -> bool:

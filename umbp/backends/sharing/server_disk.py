@@ -39,7 +39,6 @@ class ServerDisk:
     def __init__(self, options: SharedOptions) -> None:
         self._options = options
         self._settings = options.server_settings()
-        self._was_seen = False
 
     def survey(self) -> list[StoredKV] | None:
         """Lists the KV that the disk has, or returns None if this engine cannot read the disk."""
@@ -96,8 +95,7 @@ class ServerDisk:
         return bool(own and self._path and own.disk_path == self._path)
 
     def _save_reset(self) -> None:
-        before, self._settings = self._path, self._options.server_settings() or self._settings
-        self._was_seen &= before == self._path
+        self._settings = self._options.server_settings() or self._settings
         if not self._path:
             return
         (address, server), folder = self._find_server(), self._find()
@@ -106,9 +104,8 @@ class ServerDisk:
             save_reset(self._options.epoch_path, folder)
         elif server is None:
             raise BackendUnavailable("no server runs, and this engine does not see the disk")
-        # A server of 0.11 does not say that its disk is off, or has vanished.
-        elif not _ask(address, None).is_saved and (self._was_seen or not server.disk_inode):
-            raise BackendUnavailable("the server does not have its folder there")
+        elif not _ask(address, None).is_saved:
+            raise BackendUnavailable("the server has not confirmed it")
 
     def _find_server(self) -> tuple[Address, PoolSettings | None]:
         """Returns the address of a server with this disk, and its settings if it runs.
@@ -135,9 +132,7 @@ class ServerDisk:
             # In a container, the path may lead to another folder.
             with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError):
                 folder = own_folder(self._path)
-                is_servers = folder.path.stat().st_ino == self._settings.disk_inode
-                self._was_seen |= is_servers
-                if is_servers or self._is_own:
+                if folder.path.stat().st_ino == self._settings.disk_inode or self._is_own:
                     return folder
         return None
 

@@ -36,7 +36,7 @@ class ServerFacts:
         capacity_bytes: The size of the pool. 0 if unknown.
         gpus: PCI addresses of the server's GPUs, in the order of their numbers. None if unknown.
         mori_version: Engines of umbp 0.14 have no checksums, and guard their puts by this.
-        socket_ns: When the server created its socket. None until it has, and before umbp 0.14.
+        socket_ns: When the server created its socket. None until it has.
     """
 
     capacity_bytes: int = 0
