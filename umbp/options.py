@@ -195,7 +195,11 @@ def _refuse_unknown(raw: Mapping[str, Any], known: Iterable[str], where: str) ->
         return
     shown = ", ".join(show_value(name) for name in unknown)
     near = {match for name in unknown for match in difflib.get_close_matches(str(name), names)}
-    hint = f"did you mean {' or '.join(sorted(near))}?" if near else f"known: {', '.join(names)}"
+    hint = (
+        f"did you mean {' or '.join(sorted(near))}?"
+        if near
+        else f"remove it; known: {', '.join(names)}"
+    )
     raise ConfigError(f"{where} has no option {shown}; {hint}")
 
 

@@ -231,7 +231,8 @@ def test_an_unknown_option_names_the_nearest() -> None:
 def test_an_unknown_option_with_nothing_near_lists_all() -> None:
     message = refusal({"zzz": 5})
     assert message == (
-        "kv_connector_extra_config has no option 'zzz'; known: backend, capacity_bytes, high, "
+        "kv_connector_extra_config has no option 'zzz'; remove it; "
+        "known: backend, capacity_bytes, high, "
         "lookup_async, lookup_timeout_ms, mode, node"
     )
 

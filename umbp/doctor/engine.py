@@ -66,8 +66,6 @@ def transfer_config(host: Host, plan: EnginePlan) -> Finding:
         return warn(what, advice)
     if plan.transfer is None:
         return skip("not given: pass all of --kv-transfer-config")
-    for finding in _transfer_flaws(plan.file.transfer, plan.transfer):
-        return finding
     return ok("vLLM knows all keys of --kv-transfer-config")
 
 
@@ -83,28 +81,23 @@ def _transfer_failures(host: Host, plan: EnginePlan, own: Mapping[str, Any]) -> 
             if "engine_id" in inner:
                 advice = f'move it beside "kv_connector": "{SEVERAL}"'
                 yield fail("vLLM takes no engine_id in the list of connectors", advice)
+            if not inner.get("kv_connector"):
+                what = "one of the connectors has no kv_connector, so vLLM refuses the list"
+                yield fail(what, "give it the name of its connector, or remove it")
+    for name in sorted(whole.keys() & _WHOLE_NUMBERS):
+        if (value := whole[name]) is not None and not _WHOLE.fullmatch(str(value).strip()):
+            yield fail(f"{name} is {shown(value)}, which vLLM refuses", "write a whole number")
+    if leftover := leftover_module(own):
+        yield fail(*leftover)
     if (module := own.get("kv_connector_module_path")) not in _MODULES and (
         str(module).partition(".")[0] in ("umbp", "") or not host.has_module(str(module))
     ):
-        what = f"kv_connector_module_path is {module!r}, which has no connector"
-        yield fail(*leftover_module(own) or (what, "remove it"))
+        yield fail(f"kv_connector_module_path is {module!r}, which has no connector", "remove it")
     for flag in plan.file.flags:
         name = flag.replace("-", "_")
         if name in known or name in _option_names() - {"log_level"}:
             parent = "kv-transfer-config" if name in known else EXTRA
             yield fail(f"{name} is not a flag of vLLM", f"indent it below {parent}")
-
-
-def _transfer_flaws(whole: Mapping[str, Any], own: Mapping[str, Any]) -> Iterator[Finding]:
-    """Yields what vLLM refuses, but what is no failure because earlier releases have passed it."""
-    if advice := leftover_module(own):
-        yield warn(*advice)
-    for name in sorted(whole.keys() & _WHOLE_NUMBERS):
-        if (value := whole[name]) is not None and not _WHOLE.fullmatch(str(value).strip()):
-            yield warn(f"{name} is {shown(value)}, which vLLM refuses", "write a whole number")
-    if own is not whole and not all(one.get("kv_connector") for one in whole[EXTRA]["connectors"]):
-        what = "one of the connectors has no kv_connector, so vLLM refuses the list"
-        yield warn(what, "give it the name of its connector, or remove it")
 
 
 def _key_failures(

@@ -63,6 +63,7 @@ def several(inner, **extra):
     }
 
 
+OUR_MODULE = {"kv_connector_module_path": "umbp.connector"}
 GOOD = [
     umbp(),
     umbp(total_capacity_bytes="64Mi", lazy_offload="True", timeout_ms="30s", key_namespace=2026),
@@ -82,6 +83,10 @@ BAD = [
     ({"kv_connector": "UMBPConnector"}, "kv_role"),
     (umbp() | {"kv_load_failure_policy": "retry"}, "kv_load_failure_policy"),
     (umbp() | {"engine_id": 1}, "engine_id"),
+    (umbp() | {"kv_port": "first"}, "kv_port"),
+    (umbp() | {"kv_connector": "UMBPStoreConnector"} | OUR_MODULE, '"UMBPConnector"'),
+    (several(umbp() | {"kv_connector": "UMBPStoreConnector"} | OUR_MODULE), '"UMBPConnector"'),
+    (umbp(use_shared_memory=True), "use_shared_memory"),
     (umbp() | {EXTRA: None}, EXTRA),
     (umbp() | {"kv_connector_module_path": "umpb.connector"}, "umpb"),
     (umbp() | {"kv_connector_module_path": "lmcache.integration.vllm"}, "#from-lmcache"),
@@ -229,19 +234,20 @@ def test_the_doctor_warns_of_a_file_that_vllm_takes_in_no_way(
         with contextlib.suppress(SystemExit, ValueError):
             is_taken |= parser.parse_args(arguments).kv_transfer_config is not None
     capsys.readouterr()
-    assert main(["doctor", "--json", "--config", str(file)]) == 0
+    is_failure = words == "whole number"
+    assert main(["doctor", "--json", "--config", str(file)]) == is_failure
     warnings = [
         one
         for one in json.loads(capsys.readouterr().out)["findings"]
-        if one["level"] == "warn" and one["subject"] in ("connector", "configuration")
+        if one["level"] in ("warn", "fail") and one["subject"] in ("connector", "configuration")
     ]
     assert (is_taken, not warnings, words in str(warnings)) == (not words, not words, True)
 
 
-def test_the_doctor_warns_of_a_listed_connector_without_a_name(home, capsys):
+def test_the_doctor_fails_for_a_listed_connector_without_a_name(home, capsys):
     transfer = several(umbp())
     transfer[EXTRA]["connectors"].append({"kv_role": "kv_both"})
-    assert main(["doctor", "--config", json.dumps(transfer)]) == 0
+    assert main(["doctor", "--config", json.dumps(transfer)]) == 1
     assert "has no kv_connector" in capsys.readouterr().out
 
 

@@ -107,11 +107,11 @@ def test_the_doctor_knows_the_flags_that_start_lmcache(tmp_path):
         read_config_file(str(file))
 
 
-@pytest.mark.parametrize(("is_installed", "level"), [(False, Level.FAIL), (True, Level.WARN)])
-def test_the_doctor_finds_the_module_of_lmcache(complaints, monkeypatch, is_installed, level):
+@pytest.mark.parametrize("is_installed", [False, True])
+def test_the_doctor_finds_the_module_of_lmcache(complaints, monkeypatch, is_installed):
     monkeypatch.setattr(FakeHost, "has_module", lambda _, name: is_installed)
     ((found, line),) = [one for one in complaints(UMBP | MODULE) if "module_path" in one[1]]
-    assert (found, line.endswith(f"remove it; see {SECTION}")) == (level, True)
+    assert (found, line.endswith(f"remove it; see {SECTION}")) == (Level.FAIL, True)
 
 
 def test_only_variables_that_configure_lmcache_get_a_warning(complaints):
