@@ -18,11 +18,9 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from setup_env import layout, vllm_release
+from setup_env import environment, layout, uv, vllm_release
 from setup_env.apt import AptError, PrivateApt
 from setup_env.console import Console, MoriUnavailableError, SetupError, run_logged
-from setup_env.environment import Environment, build_together
-from setup_env.interpreters import find_interpreters
 from setup_env.mori_libraries import fetch_mori_libraries
 from setup_env.profiles import (
     Choice,
@@ -87,7 +85,7 @@ def _acquire(lock: TextIO, console: Console) -> None:
 
 def _set_up(console: Console, only: str | None = None) -> list[str]:
     """Builds all environments that this machine supports. Returns the profiles that are ready."""
-    found = find_interpreters()
+    found = uv.find_interpreters()
     choice = choose(found, this_host())
     if only == "newest" and choice.newest is None:
         only = "plain"
@@ -95,11 +93,11 @@ def _set_up(console: Console, only: str | None = None) -> list[str]:
         return _make_one(choice, only, console)
     if choice.mori is not None:
         try:
-            _build_mori(choice.mori, console, beside=_without_mori(choice, console))
+            _build_mori(choice.mori, console, beside=_without_mori(choice))
         except MoriUnavailableError as error:
             choice = with_plain(found, None, str(error))
     if choice.plain is not None:
-        build_together(*_without_mori(choice, console))
+        environment.build(console, *_without_mori(choice))
     elif choice.mori is None:
         raise SetupError(choice.plain_reason)
     if choice.newest is not None:
@@ -109,26 +107,22 @@ def _set_up(console: Console, only: str | None = None) -> list[str]:
     return [plan.profile for plan in choice.plans]
 
 
-def _without_mori(choice: Choice, console: Console) -> list[Environment]:
+def _without_mori(choice: Choice) -> list[Plan]:
     """Returns the environments of `plain` and `image`. They may be the same one."""
-    plans = {plan.interpreter: plan for plan in (choice.plain, choice.image) if plan}
-    return [Environment(plan, console) for plan in plans.values()]
+    return list({plan.version: plan for plan in (choice.plain, choice.image) if plan}.values())
 
 
 def _make_one(choice: Choice, profile: str, console: Console) -> list[str]:
     """Builds one environment, and leaves the others as they are."""
     plan: Plan = getattr(choice, profile)
     # `newest` shares the environment of another profile.
-    owner = next(
-        one for one in (choice.plain, choice.mori) if one and one.interpreter == plan.interpreter
-    )
-    folder = layout.environment_folder(plan.interpreter.version)
-    if not folder.exists():
-        console.say(f"making {folder.relative_to(layout.ROOT)}, once: {_COST[owner.profile]}")
+    owner = next(one for one in (choice.plain, choice.mori) if one and one.version == plan.version)
+    if not plan.folder.exists():
+        console.say(f"making {plan.folder.relative_to(layout.ROOT)}, once: {_COST[owner.profile]}")
     if plan.with_mori:
         _build_mori(plan, console)
     else:
-        Environment(owner, console).build()
+        environment.build(console, owner)
     if profile == "newest":
         _add_newest(plan, console)
     # MORI is ready only with its libraries.
@@ -137,13 +131,12 @@ def _make_one(choice: Choice, profile: str, console: Console) -> list[str]:
     return [one.profile for one in ready]
 
 
-def _build_mori(plan: Plan, console: Console, beside: Sequence[Environment] = ()) -> None:
+def _build_mori(plan: Plan, console: Console, beside: Sequence[Plan] = ()) -> None:
     """Builds the environment for MORI, with its libraries, and meanwhile those in `beside`."""
     for program in ("make", "gcc"):
         if shutil.which(program) is None:
             raise MoriUnavailableError(f"{program} is not installed: install gcc and make")
-    environment = Environment(plan, console)
-    environment_digest, *_ = build_together(environment, *beside)
+    environment_digest, *_ = environment.build(console, plan, *beside)
     _build_hip_host(console)
     _build_verbs_tcp(console)
     checked = layout.NATIVE / "checked"
@@ -151,12 +144,12 @@ def _build_mori(plan: Plan, console: Console, beside: Sequence[Environment] = ()
         environment_digest
     ):
         return
-    mori_folder = next(environment.folder.glob("lib/python*/site-packages/mori"))
+    mori_folder = next(plan.folder.glob("lib/python*/site-packages/mori"))
     with console.step("fetch the libraries that MORI links to"):
-        fetch_mori_libraries(mori_folder, plan.interpreter.version)
+        fetch_mori_libraries(mori_folder, plan.version)
     try:
         with console.step("check that MORI works on the stand-in HIP runtime"):
-            _check_mori(environment)
+            _check_mori(plan.folder)
     except SetupError as error:
         raise MoriUnavailableError(str(error)) from error
     checked.write_text(_native_digest(environment_digest), encoding="utf-8")
@@ -165,11 +158,10 @@ def _build_mori(plan: Plan, console: Console, beside: Sequence[Environment] = ()
 def _add_newest(plan: Plan, console: Console) -> None:
     """Adds the newest supported vLLM to an environment that is ready."""
     version = vllm_release.pinned()
-    folder = layout.environment_folder(plan.interpreter.version)
-    title = f"{folder.name}: add the Python files of vLLM {version}"
+    title = f"{plan.folder.name}: add the Python files of vLLM {version}"
     ready = layout.release_folder(version).exists()
     with contextlib.nullcontext() if ready else console.step(title):
-        vllm_release.prepare(version, folder)
+        vllm_release.prepare(version, plan.folder)
 
 
 def _build_hip_host(console: Console) -> None:
@@ -199,12 +191,12 @@ def _make(command: list[str], log: str, title: str, console: Console) -> None:
         run_logged(command, log, advice="the C compiler failed: is it gcc 9 or later?")
 
 
-def _check_mori(environment: Environment) -> None:
+def _check_mori(folder: Path) -> None:
     run_logged(
-        [environment.python, layout.ROOT / "tools" / "setup_env" / "check_mori.py"],
+        [layout.environment_python(folder), layout.ROOT / "tools/setup_env/check_mori.py"],
         "mori-check",
         advice="MORI does not work here",
-        environment=profile_environment("mori", environment.folder, os.environ),
+        environment=profile_environment("mori", folder, os.environ),
     )
 
 
@@ -220,8 +212,7 @@ def _native_digest(environment_digest: str) -> str:
 
 def _report(choice: Choice, console: Console) -> None:
     for plan in choice.plans:
-        folder = layout.environment_folder(plan.interpreter.version).relative_to(layout.ROOT)
-        console.say(f"profile {plan.profile}: {folder} is ready")
+        console.say(f"profile {plan.profile}: {plan.folder.relative_to(layout.ROOT)} is ready")
     if choice.mori is None:
         console.say(f"profile mori: no backend `embedded` on this machine: {choice.mori_reason}")
     if choice.plain is None:

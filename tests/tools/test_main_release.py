@@ -10,7 +10,6 @@ import pytest
 import run
 import setup
 from setup_env import layout, profiles, vllm_release
-from setup_env.interpreters import Interpreter
 from setup_env.profiles import Host
 from suite.parts import RELEASES_BETWEEN
 
@@ -89,14 +88,14 @@ def test_the_demo_makes_one_environment_and_runs_on_the_newest_that_it_can(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    found = {(3, minor): Interpreter(f"/3.{minor}", (3, minor, 1), True) for minor in minors}
+    found = {(3, minor): f"/3.{minor}" for minor in minors}
     folders, releases, started = [], [], []
     for name, path in (("ROOT", ""), ("ENVS", "envs"), ("LOCK", "lock"), ("PROFILES", "json")):
         monkeypatch.setattr(layout, name, tmp_path / path)
-    monkeypatch.setattr(setup, "find_interpreters", lambda: found)
+    monkeypatch.setattr(setup.uv, "find_interpreters", lambda: found)
     monkeypatch.setattr(setup, "this_host", lambda: host)
-    monkeypatch.setattr(setup.Environment, "build", lambda self: folders.append(self.folder))
-    monkeypatch.setattr(setup, "_build_mori", lambda *one, **_: setup.Environment(*one).build())
+    monkeypatch.setattr(setup.environment, "_build", lambda plan, _: folders.append(plan.folder))
+    monkeypatch.setattr(setup, "_build_mori", lambda plan, *_, **__: folders.append(plan.folder))
     monkeypatch.setattr(vllm_release, "prepare", lambda *one: releases.append(one))
     monkeypatch.setattr(os, "execvpe", lambda *one: started.append(one[2]))
     monkeypatch.delenv("PYTHONPATH", raising=False)
@@ -119,13 +118,13 @@ def test_the_demo_makes_one_environment_and_runs_on_the_newest_that_it_can(
     [((11, 12), [11], False), ((11, 14), [11, 14], True), ((14,), [14], True)],
 )
 def test_the_set_up_adds_the_python_of_the_images(minors, built, has_image, tmp_path, monkeypatch):
-    found = {(3, minor): Interpreter(f"/3.{minor}", (3, minor, 1), True) for minor in minors}
+    found = {(3, minor): f"/3.{minor}" for minor in minors}
     folders = []
     for name, path in (("ROOT", ""), ("ENVS", "envs"), ("LOCK", "lock"), ("PROFILES", "json")):
         monkeypatch.setattr(layout, name, tmp_path / path)
-    monkeypatch.setattr(setup, "find_interpreters", lambda: found)
+    monkeypatch.setattr(setup.uv, "find_interpreters", lambda: found)
     monkeypatch.setattr(setup, "this_host", lambda: DEBIAN)
-    monkeypatch.setattr(setup.Environment, "build", lambda self: folders.append(self.label))
+    monkeypatch.setattr(setup.environment, "_build", lambda one, _: folders.append(one.folder.name))
     monkeypatch.setattr(vllm_release, "prepare", lambda *_: None)
 
     assert setup.main(["--require", "plain newest image"]) == (0 if has_image else 1)

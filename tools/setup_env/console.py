@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 LOG_TAIL_LINES = 15
+NETWORK_ADVICE = "check the network and pip's configuration, then run this again"
 
 
 class SetupError(Exception):

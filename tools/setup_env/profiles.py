@@ -20,8 +20,7 @@ from setup_env.os_release import read_os_release
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
-
-    from setup_env.interpreters import Interpreter
+    from pathlib import Path
 
 # In order of preference. 3.10 comes last, because `mori` usually covers its older vLLM.
 PLAIN_VERSIONS = ((3, 11), (3, 12), (3, 13), (3, 14), (3, 10))
@@ -64,14 +63,21 @@ class Plan(NamedTuple):
     """One environment to build."""
 
     profile: str
-    interpreter: Interpreter
-    with_mori: bool
+    version: tuple[int, int]
+    python: str
+
+    @property
+    def with_mori(self) -> bool:
+        return self.profile == "mori"
+
+    @property
+    def folder(self) -> Path:
+        return layout.environment_folder(self.version)
 
     @property
     def vllm_requirements(self) -> str:
         """Name of the file that pins vLLM."""
-        old = self.interpreter.version < OLDEST_FOR_NEWEST
-        return "vllm-0.31.txt" if old else "vllm-0.32.txt"
+        return "vllm-0.31.txt" if self.version < OLDEST_FOR_NEWEST else "vllm-0.32.txt"
 
 
 class Choice(NamedTuple):
@@ -87,8 +93,8 @@ class Choice(NamedTuple):
     def newest(self) -> Plan | None:
         """The environment for the profile `newest`, or None if Python is too old."""
         for plan in (self.plain, self.mori):
-            if plan is not None and plan.interpreter.version >= OLDEST_FOR_NEWEST:
-                return Plan("newest", plan.interpreter, with_mori=False)
+            if plan is not None and plan.version >= OLDEST_FOR_NEWEST:
+                return plan._replace(profile="newest")
         return None
 
     @property
@@ -111,7 +117,7 @@ def this_host() -> Host:
     return Host(platform.system(), platform.machine(), glibc, distribution)
 
 
-def choose(found: Mapping[tuple[int, int], Interpreter], host: Host) -> Choice:
+def choose(found: Mapping[tuple[int, int], str], host: Host) -> Choice:
     """Chooses the environments that a machine and its interpreters allow.
 
     Args:
@@ -121,31 +127,27 @@ def choose(found: Mapping[tuple[int, int], Interpreter], host: Host) -> Choice:
     version = _mori_version(found, host)
     if version is None:
         return with_plain(found, None, _why_no_mori(host))
-    return with_plain(found, Plan("mori", found[version], with_mori=True), "")
+    return with_plain(found, Plan("mori", version, found[version]), "")
 
 
-def with_plain(
-    found: Mapping[tuple[int, int], Interpreter], mori: Plan | None, mori_reason: str
-) -> Choice:
+def with_plain(found: Mapping[tuple[int, int], str], mori: Plan | None, mori_reason: str) -> Choice:
     """Adds the profile `plain`, which needs another Python version than `mori`, and `image`."""
-    image = Plan("image", found[IMAGE_VERSION], with_mori=False) if IMAGE_VERSION in found else None
+    image = Plan("image", IMAGE_VERSION, found[IMAGE_VERSION]) if IMAGE_VERSION in found else None
     for version in PLAIN_VERSIONS:
-        if version in found and (mori is None or version != mori.interpreter.version):
-            plain = Plan("plain", found[version], with_mori=False)
+        if version in found and (mori is None or version != mori.version):
+            plain = Plan("plain", version, found[version])
             return Choice(mori, mori_reason, plain, "", image)
     if mori is None:
         reason = (
             f"no Python of {_list_versions(PLAIN_VERSIONS)} found on PATH or in pyenv: install one"
         )
     else:
-        version_text = _list_versions([mori.interpreter.version])
+        version_text = _list_versions([mori.version])
         reason = f"the only Python here, {version_text}, has the profile mori, which runs it all"
     return Choice(mori, mori_reason, None, reason, image)
 
 
-def _mori_version(
-    found: Mapping[tuple[int, int], Interpreter], host: Host
-) -> tuple[int, int] | None:
+def _mori_version(found: Mapping[tuple[int, int], str], host: Host) -> tuple[int, int] | None:
     if host.system != "Linux" or host.architecture != "x86_64" or host.glibc is None:
         return None
     for wheel in MORI_WHEELS:
@@ -182,10 +184,7 @@ def write_profiles(plans: Iterable[Plan], keep: Mapping[str, str] | None = None)
         keep: Environments that were ready before and still are.
     """
     record = dict(keep or {}) | {
-        plan.profile: str(
-            layout.environment_folder(plan.interpreter.version).relative_to(layout.ROOT)
-        )
-        for plan in plans
+        plan.profile: str(plan.folder.relative_to(layout.ROOT)) for plan in plans
     }
     replace_text(layout.PROFILES, json.dumps(record, indent=2) + "\n")
 

@@ -11,18 +11,18 @@ from __future__ import annotations
 import os
 import platform
 import re
+import shutil
 import subprocess
 import tempfile
 import zipfile
 from pathlib import Path
 
 from setup_env import layout
-from setup_env.console import SetupError, run_logged
+from setup_env.console import NETWORK_ADVICE, SetupError, run_logged
 from setup_env.files import replace_text
 
 PIN = "vllm-newest.txt"
 _KERNELS = "vllm_cpu_kernels"
-_ADVICE = "check the network and pip's configuration, then run this again"
 _ENTRY_POINTS = f"""\
 [vllm.platform_plugins]
 older_cpu_build = {_KERNELS}:register
@@ -50,7 +50,7 @@ def latest(python: Path) -> str:
     answer = subprocess.run(command, capture_output=True, text=True, check=False)
     found = re.match(r"vllm \((\S+)\)", answer.stdout)
     if found is None:
-        raise SetupError(f"pip did not find the newest vLLM: {_ADVICE}")
+        raise SetupError(f"pip did not find the newest vLLM: {NETWORK_ADVICE}")
     return found[1]
 
 
@@ -75,11 +75,19 @@ def prepare(version: str, environment: Path) -> Path:
             unpacked = Path(scratch) / "unpacked"
             _unpack(_download(version, environment, Path(scratch)), unpacked)
             unpacked.rename(folder)
-    _name(version, folder)
+    replace_text(_name(version, folder) / "entry_points.txt", _ENTRY_POINTS)
     _link(layout.ROOT / "tools" / _KERNELS, folder)
     for library in environment.glob("lib/python*/site-packages/vllm/*.so"):
         _link(library, folder / "vllm")
     return folder
+
+
+def name_cpu_build(environment: Path) -> None:
+    """Lists the distribution `vllm-cpu` also as `vllm`, whose version the command `vllm` needs."""
+    (listed,) = environment.glob("lib/python*/site-packages/vllm_cpu-*.dist-info")
+    for earlier in listed.parent.glob("vllm-*+cpu.dist-info"):
+        shutil.rmtree(earlier)
+    _name(listed.stem.partition("-")[2], listed.parent)
 
 
 def _any_linux() -> list[str]:
@@ -93,7 +101,8 @@ def _any_linux() -> list[str]:
 def _download(version: str, environment: Path, folder: Path) -> Path:
     command = [str(layout.environment_python(environment)), "-m", "pip", "download", "--no-input"]
     command += ["--progress-bar", "off", "--no-deps", "--no-cache-dir", "-d", str(folder)]
-    run_logged([*command, *_any_linux(), f"vllm=={version}"], f"vllm-{version}", advice=_ADVICE)
+    command += [*_any_linux(), f"vllm=={version}"]
+    run_logged(command, f"vllm-{version}", advice=NETWORK_ADVICE)
     return next(folder.glob("*.whl"))
 
 
@@ -105,14 +114,13 @@ def _unpack(wheel: Path, folder: Path) -> None:
         archive.extractall(folder, chosen)
 
 
-def _name(version: str, folder: Path) -> None:
-    """Writes metadata, so that vLLM runs as a CPU build and finds `vllm_cpu_kernels`."""
-    # vLLM recognizes a CPU build by "cpu" in its version.
+def _name(version: str, folder: Path) -> Path:
+    """Writes vLLM's metadata, and returns their folder. "cpu" in the version means a CPU build."""
     listed = folder / f"vllm-{version}+cpu.dist-info"
     listed.mkdir(exist_ok=True)
     metadata = f"Metadata-Version: 2.1\nName: vllm\nVersion: {version}+cpu\n"
     replace_text(listed / "METADATA", metadata)
-    replace_text(listed / "entry_points.txt", _ENTRY_POINTS)
+    return listed
 
 
 def _link(target: Path, folder: Path) -> None:
