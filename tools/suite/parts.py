@@ -50,7 +50,6 @@ NEWEST_ONLY: Final = (
     "tests/unit/backends/cache/",
     "tests/unit/check/",
     "tests/unit/cli/test_demo_flow.py",
-    "tests/unit/cli/test_sim_cli.py",
     "tests/unit/compat/",
     "tests/unit/explain/",
     "tests/unit/sizing/",
