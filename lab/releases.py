@@ -38,17 +38,13 @@ def hybrid_may_run_ahead() -> bool:
 
 
 @functools.cache
-def scheduler_class(*, is_async: bool, is_foreign: bool) -> Any:
-    """Returns vLLM's scheduler. A foreign one has the same code, and is not derived from it."""
-    from vllm.v1.core.sched.async_scheduler import AsyncScheduler
+def foreign_scheduler(own: Any) -> Any:
+    """Returns a class with the code of one of vLLM's schedulers that is not derived from it."""
     from vllm.v1.core.sched.scheduler import Scheduler
 
-    own = AsyncScheduler if is_async else Scheduler
-    if not is_foreign:
-        return own
     copy = runpy.run_path(inspect.getfile(own), run_name=__name__)[own.__name__]
-    if is_async:
-        copy.__bases__ = (scheduler_class(is_async=False, is_foreign=True),)
+    if own is not Scheduler:
+        copy.__bases__ = (foreign_scheduler(Scheduler),)
     return copy
 
 

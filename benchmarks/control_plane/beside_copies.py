@@ -32,7 +32,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from benchmarks.common.measure import origin
 from benchmarks.common.results import note, save
 from benchmarks.control_plane.cases import settled_heap
-from benchmarks.control_plane.engine import BLOCK_TOKENS, STEPS_MAX, PlaneEngine, Shape
+from benchmarks.control_plane.engine import BLOCK_TOKENS, STEPS_MAX, Engine, PlaneEngine, Shape
 from benchmarks.control_plane.ours import UmbpInProcess
 from benchmarks.control_plane.peers import SimpleCpu
 from benchmarks.control_plane.report import table
@@ -115,7 +115,7 @@ class Runner:
     def options(self, shape: Shape) -> dict[str, Any]:
         return dict(self._options)
 
-    def open(self, engine: PlaneEngine) -> None:
+    def open(self, engine: Engine) -> None:
         self._worker: Any = KVConnectorFactory.create_connector(
             engine.rank_config(0), KVConnectorRole.WORKER, engine.kv_cache_config
         )

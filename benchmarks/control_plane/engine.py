@@ -1,39 +1,21 @@
 # SPDX-License-Identifier: Apache-2.0
 """Runs vLLM's real scheduler without a model or a GPU, and times its calls to a connector."""
 
-import copy
+import dataclasses
 import functools
-import json
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from pathlib import Path
 from typing import Any, Protocol
 
 import attrs
 import torch
-from vllm.config import (
-    CacheConfig,
-    DeviceConfig,
-    KVTransferConfig,
-    ModelConfig,
-    ParallelConfig,
-    SchedulerConfig,
-    VllmConfig,
-)
-from vllm.model_executor.models import ModelRegistry
-from vllm.sampling_params import SamplingParams
-from vllm.utils.hashing import get_hash_fn_by_name
-from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
-from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.config import KVTransferConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheTensor
-from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
-from vllm.v1.structured_output import StructuredOutputManager
 
-from lab.cache_groups import Layer, project
-from lab.sim.workers import runner_output
+from lab import builder
+from lab.cache_groups import Layer, cache_config, project
 
 BLOCK_TOKENS = 16
 WINDOW_TOKENS = 1024
@@ -47,18 +29,6 @@ PLAN = "build_connector_meta"
 ANSWER = "update_connector_output"
 FINISH = "request_finished_all_groups"
 HOOKS = (MATCH, ADMIT, PLAN, ANSWER, FINISH)
-
-_CONFIG = {
-    "architectures": ["NeverRunForCausalLM"],
-    "model_type": "llama",
-    "hidden_size": 64,
-    "intermediate_size": 8,
-    "num_hidden_layers": 1,
-    "num_attention_heads": 8,
-    "num_key_value_heads": 8,
-    "vocab_size": 200_000,
-    "max_position_embeddings": TOKENS_MAX,
-}
 
 
 @attrs.frozen
@@ -113,7 +83,7 @@ class Connector(Protocol):
     def options(self, shape: Shape) -> dict[str, Any]:
         """Returns ``kv_connector_extra_config``."""
 
-    def open(self, engine: "PlaneEngine") -> None:
+    def open(self, engine: "Engine") -> None:
         """Creates the workers."""
 
     def execute(self, metadata: Any) -> tuple[list[Any], set[str]]:
@@ -130,34 +100,9 @@ class Connector(Protocol):
         """Releases all resources."""
 
 
-class NeverRunForCausalLM(torch.nn.Module):
-    """Has the methods by which vLLM recognizes a model that generates text."""
-
-    def __init__(self, *, vllm_config: VllmConfig, prefix: str = "") -> None:
-        super().__init__()
-
-    def embed_input_ids(self, input_ids: torch.Tensor) -> torch.Tensor:
-        """Does nothing."""
-        return input_ids
-
-    def forward(self, input_ids: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
-        """Does nothing."""
-        return input_ids
-
-    def compute_logits(self, hidden_states: torch.Tensor) -> torch.Tensor:
-        """Does nothing."""
-        return hidden_states
-
-
 @functools.cache
-def _model_config(tokens: int) -> ModelConfig:
-    # vLLM would inspect the model's class in another process.
-    ModelRegistry.register_model("NeverRunForCausalLM", NeverRunForCausalLM)
-    with tempfile.TemporaryDirectory(prefix="umbp-bench-") as folder:
-        (Path(folder) / "config.json").write_text(json.dumps(_CONFIG), encoding="utf-8")
-        return ModelConfig(
-            model=folder, skip_tokenizer_init=True, dtype="bfloat16", max_model_len=tokens
-        )
+def _model_config(tokens: int) -> Any:
+    return builder.make_model(tokens, vocab_size=200_000, max_position_embeddings=TOKENS_MAX)
 
 
 def _layers(shape: Shape) -> list[Layer]:
@@ -179,56 +124,34 @@ def kv_cache_config_of(shape: Shape) -> KVCacheConfig:
                 block_stride=layer.page_bytes,
             )
         )
-    whole = KVCacheConfig(
-        num_blocks=shape.block_count, kv_cache_tensors=tensors, kv_cache_groups=groups
-    )
+    whole = dataclasses.replace(cache_config(shape.block_count, groups), kv_cache_tensors=tensors)
     # As vLLM's planner does. Since 0.36, its connectors size their pools by the pipeline stages.
     return project(whole, [{name for group in groups for name in group.layer_names}])[0]
 
 
-class PlaneEngine:
-    """vLLM's scheduler with a connector and requests.
+class Engine:
+    """vLLM's scheduler, and both sides of a connector.
 
     Attributes:
         shape: Its size.
         vllm_config: vLLM's configuration.
-        kv_cache_config: KV memory as vLLM sees it.
+        kv_cache_config: KV memory as a worker sees it.
         scheduler: vLLM's scheduler.
         connector: The scheduler's side of the connector.
-        took_us: Microseconds of the calls to the connector, by method name.
-        metadata: The connector's metadata of the last step, for the workers.
     """
 
-    _serial = 0
-
-    def __init__(self, peer: Connector, shape: Shape, timed_hooks: Sequence[str] = HOOKS) -> None:
-        self.shape = shape
-        self.vllm_config = _vllm_config(peer, shape)
-        self.kv_cache_config = kv_cache_config_of(shape)
-        hash_function = get_hash_fn_by_name(self.vllm_config.cache_config.prefix_caching_hash_algo)
-        init_none_hash(hash_function)
-        self._hasher = get_request_block_hasher(shape.block_tokens, hash_function)
-        self.scheduler: Any = Scheduler(
-            vllm_config=self.vllm_config,
-            kv_cache_config=self.kv_cache_config,
-            structured_output_manager=StructuredOutputManager(self.vllm_config),
-            block_size=shape.block_tokens,
-            hash_block_size=shape.block_tokens,
-        )
-        self.connector: Any = self.scheduler.connector
-        self.took_us: dict[str, list[float]] = defaultdict(list)
-        self.metadata: Any = None
+    def __init__(
+        self, peer: Connector, shape: Shape, config: Any, scheduler_cache: Any, worker_cache: Any
+    ) -> None:
+        self.shape, self.vllm_config, self.kv_cache_config = shape, config, worker_cache
+        self.scheduler = builder.make_scheduler(config, scheduler_cache)
+        self.connector = self.scheduler.connector
         self._peer = peer
-        for hook in timed_hooks:
-            self._time(hook)
         peer.open(self)
 
     def rank_config(self, rank: int) -> Any:
         """Returns vLLM's configuration as one worker sees it."""
-        config = copy.copy(self.vllm_config)
-        config.parallel_config = copy.copy(config.parallel_config)
-        config.parallel_config.rank = rank
-        return config
+        return builder.copy_config(self.vllm_config, rank)
 
     def kv_caches(self) -> dict[str, torch.Tensor]:
         """Makes KV memory for one worker."""
@@ -238,7 +161,30 @@ class PlaneEngine:
             for name in tensor.layers
         }
 
-    # ------------------------------------------------------------ requests and steps
+    def close(self) -> None:
+        """Shuts everything down."""
+        self._peer.close()
+        self.scheduler.shutdown()
+
+
+class PlaneEngine(Engine):
+    """An engine of a given shape, with requests.
+
+    Attributes:
+        took_us: Microseconds of the calls to the connector, by method name.
+        metadata: The connector's metadata of the last step, for the workers.
+    """
+
+    _serial = 0
+
+    def __init__(self, peer: Connector, shape: Shape, timed_hooks: Sequence[str] = HOOKS) -> None:
+        config, cache = _vllm_config(peer, shape), kv_cache_config_of(shape)
+        self._hasher = builder.make_hasher(config, cache)
+        super().__init__(peer, shape, config, cache, cache)
+        self.took_us: dict[str, list[float]] = defaultdict(list)
+        self.metadata: Any = None
+        for hook in timed_hooks:
+            self._time(hook)
 
     def add(self, tokens: int, *, first_token: int | None = None, outputs: int = 2) -> Request:
         """Adds a request. Prompts with different first tokens share no block."""
@@ -248,13 +194,8 @@ class PlaneEngine:
     def add_prompt(self, prompt: list[int], outputs: int = 2) -> Request:
         """Adds a request with these tokens."""
         PlaneEngine._serial += 1
-        request = Request(
-            request_id=f"request-{PlaneEngine._serial:08d}",
-            prompt_token_ids=prompt,
-            sampling_params=SamplingParams(max_tokens=outputs, ignore_eos=True, temperature=0.0),
-            pooling_params=None,
-            block_hasher=self._hasher,
-        )
+        request_id = f"request-{PlaneEngine._serial:08d}"
+        request = builder.make_request(request_id, prompt, outputs, self._hasher)
         self.scheduler.add_request(request)
         return request
 
@@ -284,21 +225,9 @@ class PlaneEngine:
         Returns:
             vLLM's ``EngineCoreOutputs`` by client.
         """
-        joined = functools.reduce(lambda one, other: one.aggregate(other), answers or [None])
-        ids = list(output.num_scheduled_tokens)
-        requests = self.scheduler.requests
-        return self.scheduler.update_from_output(
-            output,
-            runner_output(
-                ids,
-                [[] if requests[one].is_prefill_chunk else [5] for one in ids],
-                KVConnectorOutput(
-                    kv_connector_worker_meta=joined,
-                    finished_recving=set(received) or None,
-                    kv_connector_stats=stats,
-                ),
-            ),
-        )
+        report = builder.connector_output(answers, received, stats=stats)
+        result = builder.fixed_output(self.scheduler, output, report, token=5)
+        return self.scheduler.update_from_output(output, result)
 
     def step(self) -> Any:
         """Plans a step and lets the workers run it. Returns vLLM's ``SchedulerOutput``."""
@@ -317,11 +246,6 @@ class PlaneEngine:
                 return
             self.step()
         raise RuntimeError(f"{self._peer.name} does not come to rest within {STEPS_MAX} steps")
-
-    def close(self) -> None:
-        """Shuts everything down."""
-        self._peer.close()
-        self.scheduler.shutdown()
 
     def _time(self, hook: str) -> None:
         inner = getattr(self.connector, hook)
@@ -349,26 +273,16 @@ def transfer_config(peer: Connector, shape: Shape) -> KVTransferConfig | None:
     )
 
 
-def _vllm_config(peer: Connector, shape: Shape) -> VllmConfig:
-    config = VllmConfig(
-        model_config=_model_config(shape.model_tokens),
-        cache_config=CacheConfig(block_size=shape.block_tokens, enable_prefix_caching=True),
-        scheduler_config=SchedulerConfig(
-            max_num_seqs=shape.requests,
-            max_num_batched_tokens=shape.step_tokens
-            or max(shape.tokens, 512 * shape.requests) + shape.requests,
-            max_model_len=shape.model_tokens,
-            enable_chunked_prefill=True,
-            is_encoder_decoder=False,
-            async_scheduling=False,
-            **dict(shape.scheduling),
-        ),
-        parallel_config=ParallelConfig(
-            tensor_parallel_size=shape.ranks,
-            distributed_executor_backend="mp" if shape.ranks > 1 else "uni",
-        ),
-        device_config=DeviceConfig("cpu"),
-        kv_transfer_config=transfer_config(peer, shape),
+def _vllm_config(peer: Connector, shape: Shape) -> Any:
+    enough_tokens = max(shape.tokens, 512 * shape.requests) + shape.requests
+    config = builder.make_config(
+        _model_config(shape.model_tokens),
+        shape.block_tokens,
+        transfer_config(peer, shape),
+        ranks=shape.ranks,
+        max_num_seqs=shape.requests,
+        max_num_batched_tokens=shape.step_tokens or enough_tokens,
+        **dict(shape.scheduling),
     )
     config.cache_config.num_gpu_blocks = shape.block_count
     return config

@@ -7,13 +7,12 @@ from typing import Any, ClassVar
 import numpy as np
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
-from benchmarks.common.renamed import RESULTS, RankResult
-from benchmarks.control_plane.engine import PlaneEngine, Shape
+from benchmarks.control_plane.engine import Engine, Shape
 from benchmarks.control_plane.peers import Played
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion
 from umbp.backends.memory import MemoryBackend
 from umbp.connector import UMBPConnector
-from umbp.connector.metadata import WorkerMetadata
+from umbp.connector.metadata import RankResult, WorkerMetadata
 from umbp.connector.setup import open_scheduler_side
 
 _PATIENCE_S = 60.0
@@ -76,7 +75,7 @@ class Umbp(Played):
         """See ``Connector``."""
         return {"backend": "memory"}
 
-    def open(self, engine: PlaneEngine) -> None:
+    def open(self, engine: Engine) -> None:
         """See ``Connector``."""
         super().open(engine)
         self._lookups = engine.connector.lookups
@@ -137,7 +136,7 @@ class UmbpInProcess:
             **self._options,
         }
 
-    def open(self, engine: PlaneEngine) -> None:
+    def open(self, engine: Engine) -> None:
         """See ``Connector``."""
         for rank in range(engine.shape.ranks if self._with_workers else 0):
             worker = self.worker_type(
@@ -172,7 +171,7 @@ class UmbpInProcess:
             more = worker.build_connector_worker_meta()
             if more is not None:
                 answer = more if answer is None else answer.aggregate(more)
-            if jobs <= (0 if answer is None else len(getattr(answer, RESULTS))):
+            if jobs <= (0 if answer is None else len(answer.results)):
                 return answer, ended
             if time.monotonic() > give_up_s:
                 raise RuntimeError(f"a transfer has not ended within {_PATIENCE_S:g} s")

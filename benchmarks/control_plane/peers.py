@@ -10,7 +10,7 @@ from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
-from benchmarks.control_plane.engine import Connector, PlaneEngine, Shape, kv_cache_config_of
+from benchmarks.control_plane.engine import Connector, Engine, Shape, kv_cache_config_of
 
 _V1 = "vllm.distributed.kv_transfer.kv_connector.v1"
 _HOST_BLOCKS = 4
@@ -43,7 +43,7 @@ class Played:
         kv_bytes: int = kv_cache_config_of(shape).kv_cache_tensors[0].size
         return _HOST_BLOCKS * shape.ranks * kv_bytes
 
-    def open(self, engine: PlaneEngine) -> None:
+    def open(self, engine: Engine) -> None:
         """See ``Connector``."""
         self.ranks = engine.shape.ranks
 
@@ -114,7 +114,7 @@ class InTree(Played):
         builders["embedded"] = lambda _: self._runtime
         return {}
 
-    def open(self, engine: PlaneEngine) -> None:
+    def open(self, engine: Engine) -> None:
         """See ``Connector``."""
         super().open(engine)
         connector_type = getattr(importlib.import_module(self.module), self.type_name)

@@ -16,7 +16,7 @@ from unittest import mock
 
 from benchmarks.control_plane.beside_copies import Runner
 from benchmarks.control_plane.cases import Samples
-from benchmarks.control_plane.engine import PlaneEngine
+from benchmarks.control_plane.engine import Engine, PlaneEngine
 from benchmarks.control_plane.peers import SimpleCpu
 from benchmarks.control_plane.timed_gpu import TimedGpu
 from umbp.connector.worker import parts
@@ -54,7 +54,7 @@ class _Runner(Runner):
         worker.clear_connector_metadata()
         return [] if answer is None else [answer], set(received or ())
 
-    def open(self, engine: PlaneEngine) -> None:
+    def open(self, engine: Engine) -> None:
         with mock.patch.object(parts, "pass_kind", self._pass_kind):
             super().open(engine)
 

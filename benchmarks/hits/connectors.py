@@ -14,8 +14,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 from unittest import mock
 
-from benchmarks.common.renamed import RESULTS
-from benchmarks.control_plane.engine import BLOCK_TOKENS, Connector, PlaneEngine, Shape
+from benchmarks.control_plane.engine import BLOCK_TOKENS, Connector, Engine, Shape
 from benchmarks.control_plane.ours import UmbpInProcess
 from benchmarks.control_plane.peers import CHUNK_BYTES, Offloading, Played, SimpleCpu
 from benchmarks.hits import plain_pool
@@ -51,7 +50,7 @@ class Umbp(UmbpInProcess):
         self.stored = self.loaded = 0.0
         self.failed: frozenset[str] = frozenset()
 
-    def open(self, engine: PlaneEngine) -> None:
+    def open(self, engine: Engine) -> None:
         super().open(engine)
         for worker in self.workers:
             worker.get_transfer_results = partial(self._results, worker.get_transfer_results)
@@ -65,7 +64,7 @@ class Umbp(UmbpInProcess):
         self.failed = frozenset()
         messages, received = super().execute(metadata)
         loads = {plan.job_id for plan in metadata.loads}
-        for answer in (one for message in messages for one in getattr(message, RESULTS)):
+        for answer in (one for message in messages for one in message.results):
             if answer.job_id in loads:
                 self.loaded += answer.bytes_moved / self._block_bytes
             else:
@@ -107,7 +106,7 @@ class _Disk(Umbp):
         )
         self._writers: list[Writer] = []
 
-    def open(self, engine: PlaneEngine) -> None:
+    def open(self, engine: Engine) -> None:
         def make_writer(*arguments: Any, **named: Any) -> Writer:
             self._writers.append(Writer(*arguments, **named))
             return self._writers[-1]

@@ -5,7 +5,6 @@ Steps and copies take simulated time, in the proportions of an 8B model on an H2
 """
 
 import contextlib
-import copy
 import ctypes
 import functools
 import importlib.metadata
@@ -16,20 +15,15 @@ from typing import Any, Final, NamedTuple
 from unittest import mock
 
 import torch
-from vllm.config import KVTransferConfig
-from vllm.sampling_params import SamplingParams
-from vllm.utils.hashing import get_hash_fn_by_name
-from vllm.v1.core import kv_cache_utils
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
-from vllm.v1.structured_output import StructuredOutputManager
 
-from benchmarks.control_plane.engine import Shape
+from benchmarks.control_plane.engine import Engine, Shape, transfer_config
 from benchmarks.hits.connectors import Counted
 from benchmarks.hits.families import Plan
 from benchmarks.hits.reports import Report, take_due
 from benchmarks.hits.traffic import Query
-from lab.sim.workers import runner_output
+from lab import builder
 from umbp.backends.host import buffer, options, pool
 from umbp.connector.identity import settings
 from umbp.connector.vllm_compat.dry_run import empty_kv_caches
@@ -95,13 +89,7 @@ class Hashes:
     """vLLM's hashes of prompts. All runs share them, because they take much of a run's time."""
 
     def __init__(self, plan: Plan, queries: Sequence[Query]) -> None:
-        config = plan.vllm_config
-        _, tokens = kv_cache_utils.resolve_kv_cache_block_sizes(plan.scheduler_cache, config)
-        function = get_hash_fn_by_name(config.cache_config.prefix_caching_hash_algo)
-        kv_cache_utils.init_none_hash(function)
-        self._hash = kv_cache_utils.get_request_block_hasher(
-            tokens, function, config.num_hash_lookahead_tokens
-        )
+        self._hash = builder.make_hasher(plan.vllm_config, plan.scheduler_cache)
         self._model_tokens = plan.scale.model_tokens
         self._known = {one: self._request("", one, self._hash).block_hashes for one in queries}
 
@@ -115,42 +103,17 @@ class Hashes:
     def _request(self, request_id: str, query: Query, hasher: Callable[[Request], Any]) -> Request:
         # No connector may know where the answer ends.
         room = self._model_tokens - len(query.prompt)
-        sampling = SamplingParams(max_tokens=room, stop_token_ids=[_STOP], temperature=0.0)
-        return Request(request_id, list(query.prompt), sampling, None, block_hasher=hasher)
+        sampling = {"ignore_eos": False, "stop_token_ids": [_STOP]}
+        return builder.make_request(request_id, list(query.prompt), room, hasher, sampling=sampling)
 
 
-class FamilyEngine:
-    """One run. It has what a ``Connector`` reads of a ``PlaneEngine``.
+class PlannedEngine(Engine):
+    """An engine with a family's KV cache, and with further fields of ``SchedulerConfig``."""
 
-    With ``leaps``, an answer takes only a few steps, which saves most of a run's time.
-    """
-
-    shape = Shape()
-
-    def __init__(
-        self, plan: Plan, connector: Counted, hashes: Hashes, *, leaps: bool = False
-    ) -> None:
-        # If the leaps of all clients exceed a step, their windows cause preemptions.
-        step_tokens = plan.vllm_config.scheduler_config.max_num_batched_tokens
-        self._leaps = leaps and step_tokens >= CLIENTS * _LEAP
-        self._is_hybrid = len(plan.scheduler_cache.kv_cache_groups) > 1
-        self._plan, self._connector, self._hashes = plan, connector, hashes
-        self._config = copy.copy(plan.vllm_config)
-        self.kv_cache_config = plan.worker_cache
-        context_copy_s = plan.scale.typical_tokens * _TOKEN_S / 10
-        self._block_s = context_copy_s * plan.contexts / plan.scheduler_cache.num_blocks
-        self._running: dict[str, tuple[Request, Query]] = {}
-        # How far each request has once had KV, but at least the length of its prompt.
-        self._reached: dict[str, int] = {}
-        self._steps: deque[tuple[Any, set[str], KVConnectorOutput]] = deque()
-        self._reports: deque[Report] = deque()
-        self._now_s = self._link_free_s = 0.0
-        self.computed = 0
-        self._drafts = plan.vllm_config.speculative_config is not None
-
-    def rank_config(self, _: int) -> Any:
-        """Returns vLLM's configuration as the worker sees it."""
-        return self._config
+    def __init__(self, plan: Plan, connector: Counted, **scheduling: Any) -> None:
+        config = builder.copy_config(plan.vllm_config, **scheduling)
+        config.kv_transfer_config = transfer_config(connector, Shape())
+        super().__init__(connector, Shape(), config, plan.scheduler_cache, plan.worker_cache)
 
     def kv_caches(self) -> dict[str, torch.Tensor]:
         """Returns vLLM's own views of KV memory, on memory that nothing touches."""
@@ -164,6 +127,32 @@ class FamilyEngine:
             for name, one in views.items()
         }
 
+
+class FamilyEngine:
+    """One run.
+
+    With ``leaps``, an answer takes only a few steps, which saves most of a run's time.
+    """
+
+    def __init__(
+        self, plan: Plan, connector: Counted, hashes: Hashes, *, leaps: bool = False
+    ) -> None:
+        # If the leaps of all clients exceed a step, their windows cause preemptions.
+        step_tokens = plan.vllm_config.scheduler_config.max_num_batched_tokens
+        self._leaps = leaps and step_tokens >= CLIENTS * _LEAP
+        self._is_hybrid = len(plan.scheduler_cache.kv_cache_groups) > 1
+        self._plan, self._connector, self._hashes = plan, connector, hashes
+        context_copy_s = plan.scale.typical_tokens * _TOKEN_S / 10
+        self._block_s = context_copy_s * plan.contexts / plan.scheduler_cache.num_blocks
+        self._running: dict[str, tuple[Request, Query]] = {}
+        # How far each request has once had KV, but at least the length of its prompt.
+        self._reached: dict[str, int] = {}
+        self._steps: deque[tuple[Any, set[str], KVConnectorOutput]] = deque()
+        self._reports: deque[Report] = deque()
+        self._now_s = self._link_free_s = 0.0
+        self.computed = 0
+        self._drafts = plan.vllm_config.speculative_config is not None
+
     def run(self, queries: Sequence[Query]) -> Counts:
         """Starts the engine, answers all queries, and closes it."""
         with self.started():
@@ -174,27 +163,11 @@ class FamilyEngine:
     @contextlib.contextmanager
     def started(self) -> Iterator[None]:
         """Starts the engine, and closes it in the end."""
-        connector, config = self._connector, self._config
-        config.kv_transfer_config = KVTransferConfig(
-            kv_connector=connector.type_name,
-            kv_connector_module_path=connector.module,
-            kv_role="kv_both",
-            kv_connector_extra_config=connector.options(self.shape),
-            kv_load_failure_policy="recompute",
-        )
-        with _without_bytes(), contextlib.ExitStack() as stack:
-            connector.open(self)  # type: ignore[arg-type]
-            cache = self._plan.scheduler_cache
-            block_tokens, hash_tokens = kv_cache_utils.resolve_kv_cache_block_sizes(cache, config)
-            self.scheduler = config.scheduler_config.get_scheduler_cls()(
-                vllm_config=config,
-                kv_cache_config=cache,
-                structured_output_manager=StructuredOutputManager(config),
-                block_size=block_tokens,
-                hash_block_size=hash_tokens,
-            )
-            stack.callback(self.scheduler.shutdown)
-            stack.callback(connector.close)
+        with (
+            _without_bytes(),
+            contextlib.closing(PlannedEngine(self._plan, self._connector)) as engine,
+        ):
+            self.scheduler = engine.scheduler
             yield
 
     @property
@@ -266,7 +239,7 @@ class FamilyEngine:
                 sampled.append([*query.answer[at : at + count], _STOP][:count])
             else:
                 sampled.append([])
-        self.scheduler.update_from_output(output, runner_output(ids, sampled, result))
+        self.scheduler.update_from_output(output, builder.runner_output(ids, sampled, result))
         for request_id in ids:
             if request_id in self._running and self._running[request_id][0].is_finished():
                 del self._running[request_id]

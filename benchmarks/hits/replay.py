@@ -12,17 +12,17 @@ import itertools
 import random
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final
+from typing import Final
 
 import attrs
-from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import RequestStatus
 
 from benchmarks.control_plane.engine import BLOCK_TOKENS, PlaneEngine, Shape
 from benchmarks.hits.balancers import Balancer, sticky
 from benchmarks.hits.connectors import LAYERS, Counted
+from benchmarks.hits.reports import Report, take_due
 from benchmarks.hits.trace import Traffic, Turn
-from lab.sim.workers import runner_output
+from lab.builder import fixed_output
 
 WARM_UP: Final = 0.2
 """This share of the requests fills the caches, and is not counted."""
@@ -82,7 +82,8 @@ class _Engine:
         self._engine = PlaneEngine(connector, shape, timed_hooks=())
         self._unstarted: set[str] = set()
         self._last_tokens: dict[str, list[int]] = {}
-        self._answers: deque[tuple[list[Any], set[str], frozenset[str]]] = deque()
+        self._reports: deque[Report] = deque()
+        self._steps = 0
 
     @property
     def open_count(self) -> int:
@@ -122,11 +123,11 @@ class _Engine:
         scheduler = self._engine.scheduler
         output = scheduler.schedule()
         answers, received = self.connector.execute(output.kv_connector_metadata)
-        self._answers.append((answers, received, self.connector.failed))
-        is_busy = any(map(any, self._answers))
-        is_due = len(self._answers) > self._delay_steps
-        answers, received, failed = self._answers.popleft() if is_due else ([], set(), frozenset())
-        ids = list(output.num_scheduled_tokens)
+        self._steps += 1
+        if answers or received:
+            due = self._steps + self._delay_steps
+            self._reports.append(Report(due, answers, received, self.connector.failed))
+        is_busy = bool(self._reports or output.num_scheduled_tokens)
         for request_id, count in output.num_scheduled_tokens.items():
             request = scheduler.requests[request_id]
             answered = max(0, request.num_computed_tokens - request.num_prompt_tokens)
@@ -135,13 +136,9 @@ class _Engine:
                 self._unstarted.remove(request_id)
                 self.prompt += request.num_prompt_tokens
                 self._on_start(request_id)
-        result = KVConnectorOutput(
-            kv_connector_worker_meta=answers[0] if answers else None,
-            finished_recving=received or None,
-            failed_recving=set(failed),
-        )
-        scheduler.update_from_output(output, runner_output(ids, [[] for _ in ids], result))
-        return is_busy or bool(ids)
+        report = take_due(self._reports, self._steps)
+        scheduler.update_from_output(output, fixed_output(scheduler, output, report))
+        return is_busy
 
 
 class Replay:

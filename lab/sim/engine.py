@@ -12,13 +12,12 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from vllm.sampling_params import SamplingParams
 from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id
-from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.outputs import DraftTokenIds
 from vllm.v1.request import RequestStatus
 
-from lab.releases import recover, scheduler_class, supported_arguments, vllm_is_before
+from lab.builder import make_request, make_scheduler
+from lab.releases import foreign_scheduler, recover, vllm_is_before
 from lab.sim.adapters import AdapterReader
 from lab.sim.audit import Audit
 from lab.sim.drafts import Verifier
@@ -65,20 +64,13 @@ class SimEngine:
         model, options = world.model, world.model.options
         self.options = options
         self.site = SimSite.make(world)
-        scheduler_type = scheduler_class(
-            is_async=options.async_scheduling, is_foreign=options.has_foreign_scheduler
-        )
+        kind = model.vllm_config.scheduler_config.get_scheduler_cls()
+        if options.has_foreign_scheduler:
+            kind = foreign_scheduler(kind)
         with building_at(self.site):
             self.workers = Workers(self.site)
-            self.scheduler = scheduler_type(
-                vllm_config=model.vllm_config,
-                kv_cache_config=model.kv_cache_config,
-                structured_output_manager=model.structured_output,
-                block_size=model.block_tokens,
-                hash_block_size=model.hash_tokens,
-                **supported_arguments(  # vLLM has renamed it.
-                    Scheduler, log_stats=options.has_metrics, collect_stats=options.has_metrics
-                ),
+            self.scheduler = make_scheduler(
+                model.vllm_config, model.kv_cache_config, kind, has_stats=options.has_metrics
             )
         connector = part_of(self.scheduler.connector, UMBPConnector)
         assert connector is not None
@@ -124,17 +116,10 @@ class SimEngine:
         name = RequestId(request_id)
         if self.options.prunes_videos:
             fields = {"mm_features": media_in(prompt), **fields}
-        source = EncodedRequest(
-            request_id=name,
-            prompt_token_ids=list(prompt),
-            sampling_params=SamplingParams(
-                max_tokens=max_tokens, ignore_eos=True, temperature=0.0, **(sampling or {})
-            ),
-            pooling_params=None,
-            # vLLM sorts waiting requests by it.
-            arrival_time=float(len(self.requests)),
-            block_hasher=self.world.model.hasher,
-            **fields,
+        fields["arrival_time"] = float(len(self.requests))  # vLLM sorts waiting requests by it.
+        hasher = self.world.model.hasher
+        source = make_request(
+            name, list(prompt), max_tokens, hasher, sampling=sampling, kind=EncodedRequest, **fields
         )
         request = SimRequest(name, source, text_of_request(source), len(prompt))
         self.scheduler.add_request(source)

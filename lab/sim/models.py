@@ -3,34 +3,20 @@
 
 import copy
 import functools
-import json
-import tempfile
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 import attrs
 from vllm.config import (
-    CacheConfig,
     CUDAGraphMode,
-    DeviceConfig,
     KVEventsConfig,
     KVTransferConfig,
     ModelConfig,
     MultiModalConfig,
-    ParallelConfig,
-    SchedulerConfig,
-    VllmConfig,
 )
 from vllm.config.lora import LoRAConfig
-from vllm.utils.hashing import get_hash_fn_by_name
-from vllm.v1.core.kv_cache_utils import (
-    get_request_block_hasher,
-    init_none_hash,
-    resolve_kv_cache_block_sizes,
-)
-from vllm.v1.structured_output import StructuredOutputManager
 
+from lab.builder import block_sizes, copy_config, make_config, make_hasher, make_model
 from lab.cache_groups import Layer, cache_config, project, scheduler_config
 from lab.releases import align_recurrent_state
 from lab.sim.options import MAX_TOKENS as MAX_TOKENS
@@ -40,22 +26,11 @@ from lab.sim.options import Sibling as Sibling
 from lab.sim.ranks import SimRank, place_ranks
 from umbp.connector.vllm_compat.dry_run import PlannedPPRank
 
-MAX_TOKENS_LIMIT: Final = 4096
-"""The highest limit that a test may set instead."""
-
-_CONFIG: Final[dict[str, Any]] = {
+_LLAMA: Final[dict[str, Any]] = {
     "architectures": ["LlamaForCausalLM"],
-    "model_type": "llama",
-    "hidden_size": 64,
-    "intermediate_size": 64,
     "num_hidden_layers": 4,
-    # One head for each rank, with the highest number of ranks.
-    "num_attention_heads": 8,
-    "num_key_value_heads": 8,
     "head_dim": 16,
-    "vocab_size": 512,
     "max_position_embeddings": 1 << 20,
-    "torch_dtype": "bfloat16",
 }
 
 
@@ -110,7 +85,6 @@ class SimModel:
         block_tokens: Tokens in a block of vLLM's scheduler.
         hash_tokens: Tokens that each block hash adds.
         hasher: Hashes the blocks of a request.
-        structured_output: vLLM's ``StructuredOutputManager``, which the scheduler requires.
         prompt_unit: Scenarios draw prompts that end near multiples of this many tokens.
         prompt_tokens: Length of the longest prompt that a scenario draws.
         notes: Results that its engines compute once and share.
@@ -125,7 +99,6 @@ class SimModel:
     block_tokens: int
     hash_tokens: int
     hasher: Any
-    structured_output: Any
     prompt_unit: int
     prompt_tokens: int = 44
     notes: dict[str, Any] = attrs.field(factory=dict)
@@ -148,7 +121,7 @@ def sim_model(options: EngineOptions) -> SimModel:
             config.cache_config.prefix_match_unit = options.match_unit
     pipeline = _pipeline(options, layers, vllm_config)
     kv_cache_config = scheduler_config(pipeline[0].kv_cache_config)
-    block_tokens, hash_tokens = resolve_kv_cache_block_sizes(kv_cache_config, vllm_config)
+    block_tokens, hash_tokens = block_sizes(vllm_config, kv_cache_config)
     return SimModel(
         options,
         vllm_config,
@@ -166,8 +139,7 @@ def sim_model(options: EngineOptions) -> SimModel:
         ),
         block_tokens,
         hash_tokens,
-        block_hasher(options, vllm_config, hash_tokens),
-        StructuredOutputManager(vllm_config),
+        make_hasher(vllm_config, kv_cache_config),
         prompt_unit=hash_tokens,
         ranks=place_ranks(options, pipeline),
     )
@@ -199,18 +171,6 @@ def _pipeline(
             strict=True,
         )
     ]
-
-
-def block_hasher(options: EngineOptions, vllm_config: Any, hash_tokens: int) -> Any:
-    """Returns the function with which vLLM hashes the blocks of a request."""
-    hash_function = get_hash_fn_by_name(vllm_config.cache_config.prefix_caching_hash_algo)
-    init_none_hash(get_hash_fn_by_name("sha256"))  # With xxhash, it would be random.
-    return get_request_block_hasher(hash_tokens, hash_function, **_lookahead(options))
-
-
-def _lookahead(options: EngineOptions) -> dict[str, int]:
-    tokens = options.hash_lookahead_tokens
-    return {"num_hash_lookahead_tokens": tokens} if tokens else {}
 
 
 _DENSE_BLOCK: Final = 4
@@ -249,15 +209,13 @@ def vllm_configs(options: EngineOptions) -> tuple[Any, tuple[Any, ...]]:
     transfer = _transfer_config(options)
     configs = []
     for rank, base in [(0, scheduler), *enumerate([worker] * options.rank_count)]:
-        # Engines differ only in these parts, and building a whole configuration takes milliseconds.
-        config = copy.copy(base)
+        config = copy_config(
+            base,
+            rank,
+            policy="priority" if options.has_priorities else "fcfs",
+            long_prefill_token_threshold=options.chunk_tokens,
+        )
         config.kv_transfer_config = copy.deepcopy(transfer)
-        config.cache_config = copy.copy(base.cache_config)
-        config.scheduler_config = copy.copy(base.scheduler_config)
-        config.scheduler_config.policy = "priority" if options.has_priorities else "fcfs"
-        config.scheduler_config.long_prefill_token_threshold = options.chunk_tokens
-        config.parallel_config = copy.copy(base.parallel_config)
-        config.parallel_config.rank = rank
         _set_afterwards(config, options)
         configs.append(config)
     return configs[0], tuple(configs[1:])
@@ -336,29 +294,15 @@ def _base_configs(
 ) -> tuple[Any, Any]:
     """Returns the configurations of the scheduler and of a worker. They share no object."""
     max_tokens, step_tokens, max_requests = limits
-    config = VllmConfig(
-        model_config=_model_config(max_tokens),
-        cache_config=CacheConfig(
-            block_size=_HYBRID_BLOCK if is_hybrid else _DENSE_BLOCK,
-            enable_prefix_caching=True,
-        ),
-        scheduler_config=SchedulerConfig(
-            max_num_seqs=max_requests,
-            max_num_batched_tokens=step_tokens,
-            max_model_len=max_tokens,
-            enable_chunked_prefill=True,
-            is_encoder_decoder=False,
-            async_scheduling=async_scheduling,
-        ),
-        parallel_config=ParallelConfig(
-            tensor_parallel_size=ranks,
-            pipeline_parallel_size=pp_size,
-            distributed_executor_backend="mp" if ranks * pp_size > 1 else "uni",
-        ),
-        device_config=DeviceConfig("cpu"),
+    config = make_config(
+        _model_config(max_tokens),
+        _HYBRID_BLOCK if is_hybrid else _DENSE_BLOCK,
+        ranks=ranks,
+        pp_size=pp_size,
+        max_num_seqs=max_requests,
+        max_num_batched_tokens=step_tokens,
+        async_scheduling=async_scheduling,
     )
-    # vLLM turns it off on a CPU, but the scheduler itself works the same on any device.
-    config.scheduler_config.async_scheduling = async_scheduling
     worker = copy.deepcopy(config)
     # Many models edit their configuration while vLLM builds them, which only the workers see.
     worker.model_config.hf_config.partial_rotary_factor = 1.0
@@ -367,13 +311,4 @@ def _base_configs(
 
 @functools.cache
 def _model_config(max_tokens: int) -> Any:
-    # vLLM reads the folder only here, so it may go afterwards.
-    with tempfile.TemporaryDirectory(prefix="umbp-sim-") as folder:
-        (Path(folder) / "config.json").write_text(json.dumps(_CONFIG))
-        return ModelConfig(
-            model=folder,
-            skip_tokenizer_init=True,
-            dtype="bfloat16",
-            seed=0,
-            max_model_len=max_tokens,
-        )
+    return make_model(max_tokens, **_LLAMA)

@@ -13,7 +13,8 @@ from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorRole
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 
-from lab.releases import supported_arguments, vllm_is_before
+from lab.builder import runner_output
+from lab.releases import vllm_is_before
 from lab.sim.drafts import LateStates
 from lab.sim.faults import StepFailure
 from lab.sim.layers import DRAFTER, LAYERS, PASS_KINDS
@@ -334,19 +335,6 @@ class Workers:
                 tokens[0] = POISON
             sampled.append(tokens if work.request_id in batch.sampling else [])
         return runner_output(ids, sampled, output)
-
-
-def runner_output(
-    ids: list[str], sampled: list[list[int]], output: KVConnectorOutput
-) -> ModelRunnerOutput:
-    """Returns what a worker reports of a step."""
-    indexes = {request_id: index for index, request_id in enumerate(ids)}
-    return ModelRunnerOutput(
-        req_ids=ids,
-        sampled_token_ids=sampled,
-        kv_connector_output=output,
-        **supported_arguments(ModelRunnerOutput, req_id_to_index=indexes),  # Before vLLM 0.34.
-    )
 
 
 def _synchronous_blocks(metadata: StepMetadata) -> frozenset[int]:

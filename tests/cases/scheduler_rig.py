@@ -7,7 +7,6 @@ output.
 """
 
 import functools
-import json
 from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -16,31 +15,20 @@ from typing import Any
 import attrs
 import torch
 from held_pool import PATIENCE_S, HeldPool
-from vllm.config import (
-    CacheConfig,
-    DeviceConfig,
-    KVEventsConfig,
-    KVTransferConfig,
-    ModelConfig,
-    ObservabilityConfig,
-    ParallelConfig,
-    SchedulerConfig,
-    VllmConfig,
-)
+from vllm.config import KVEventsConfig, KVTransferConfig, ModelConfig, VllmConfig
 from vllm.lora.request import LoRARequest
-from vllm.model_executor.models import ModelRegistry
-from vllm.sampling_params import SamplingParams
-from vllm.utils.hashing import get_hash_fn_by_name
-from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
-from vllm.v1.core.sched.async_scheduler import AsyncScheduler
-from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request, RequestStatus
-from vllm.v1.structured_output import StructuredOutputManager
 
+from lab.builder import (
+    make_config,
+    make_hasher,
+    make_model,
+    make_request,
+    make_scheduler,
+    runner_output,
+)
 from lab.cache_groups import Layer, cache_config
-from lab.releases import supported_arguments
-from lab.sim.workers import runner_output
 from umbp.backends.lookup.server import LookupServer
 from umbp.connector.kv.layout import kv_memory
 from umbp.connector.start.config import ConnectorConfig
@@ -51,44 +39,12 @@ TOKENS_MAX = 512
 STEPS_MAX = 400
 """A generous limit: ten times as long as any of these tests takes."""
 
-_CONFIG = {
-    "architectures": ["UnrunForCausalLM"],
-    "model_type": "llama",
-    "hidden_size": 8,
-    "intermediate_size": 8,
-    "num_hidden_layers": 1,
-    "num_attention_heads": 1,
-    "num_key_value_heads": 1,
-    "vocab_size": 512,
-    "max_position_embeddings": TOKENS_MAX,
-}
-
-
-class UnrunForCausalLM(torch.nn.Module):
-    """Has the methods by which vLLM recognizes a model that generates text."""
-
-    def __init__(self, *, vllm_config: VllmConfig, prefix: str = "") -> None:
-        super().__init__()
-
-    def embed_input_ids(self, input_ids: torch.Tensor) -> torch.Tensor:
-        return input_ids
-
-    def forward(self, input_ids: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
-        return input_ids
-
-    def compute_logits(self, hidden_states: torch.Tensor) -> torch.Tensor:
-        return hidden_states
-
 
 @functools.cache
 def model_config(folder: Path) -> ModelConfig:
-    """A model that never runs. For one of its own, vLLM would start a process to inspect it."""
-    ModelRegistry.register_model("UnrunForCausalLM", UnrunForCausalLM)
-    (folder / "config.json").write_text(json.dumps(_CONFIG))
+    """A model that never runs, with its files in a folder."""
     (folder / "model.pt").write_bytes(b"identifies the weights for a lasting pool")
-    return ModelConfig(
-        model=str(folder), skip_tokenizer_init=True, dtype="bfloat16", max_model_len=TOKENS_MAX
-    )
+    return make_model(TOKENS_MAX, folder, heads=1)
 
 
 @attrs.frozen
@@ -122,33 +78,24 @@ class Engine:
     events: bool = False
 
     def vllm_config(self) -> VllmConfig:
-        config = VllmConfig(
-            model_config=model_config(self.folder),
-            cache_config=CacheConfig(block_size=BLOCK_TOKENS, enable_prefix_caching=True),
-            scheduler_config=SchedulerConfig(
-                max_num_seqs=self.requests,
-                max_num_batched_tokens=self.step_tokens,
-                max_model_len=TOKENS_MAX,
-                enable_chunked_prefill=True,
-                is_encoder_decoder=False,
-                async_scheduling=self.asynchronous,
-                **self.scheduler,
-            ),
-            parallel_config=ParallelConfig(),
-            device_config=DeviceConfig("cpu"),
-            observability_config=ObservabilityConfig(otlp_traces_endpoint=self.traces),
-            kv_transfer_config=KVTransferConfig(
-                kv_connector="UMBPConnector",
-                kv_connector_module_path="umbp.connector",
-                kv_role=self.role,
-                kv_connector_extra_config={
-                    "socket_dir": str(self.folder),
-                    # An answer that is late on a busy machine would be a miss.
-                    "lookup_timeout_ms": 5000,
-                    **self.options,
-                },
-            ),
+        # An answer that is late on a busy machine would be a miss.
+        options = {"socket_dir": str(self.folder), "lookup_timeout_ms": 5000, **self.options}
+        transfer = KVTransferConfig(
+            kv_connector="UMBPConnector",
+            kv_connector_module_path="umbp.connector",
+            kv_role=self.role,
+            kv_connector_extra_config=options,
         )
+        config = make_config(
+            model_config(self.folder),
+            BLOCK_TOKENS,
+            transfer,
+            max_num_seqs=self.requests,
+            max_num_batched_tokens=self.step_tokens,
+            async_scheduling=self.asynchronous,
+            **self.scheduler,
+        )
+        config.observability_config.otlp_traces_endpoint = self.traces
         if self.events:
             config.kv_events_config = KVEventsConfig(enable_kv_cache_events=True, publisher="null")
         config.cache_config.num_gpu_blocks = self.blocks
@@ -179,19 +126,8 @@ class Rig:
     def __init__(self, engine: Engine) -> None:
         config = engine.vllm_config()
         kv_cache_config = engine.kv_cache_config()
-        hash_function = get_hash_fn_by_name(config.cache_config.prefix_caching_hash_algo)
-        init_none_hash(hash_function)
-        self._hasher = get_request_block_hasher(BLOCK_TOKENS, hash_function)
-        kind = AsyncScheduler if engine.asynchronous else Scheduler
-        self.scheduler: Any = kind(
-            vllm_config=config,
-            kv_cache_config=kv_cache_config,
-            structured_output_manager=StructuredOutputManager(config),
-            block_size=BLOCK_TOKENS,
-            hash_block_size=BLOCK_TOKENS,
-            # Renamed in vLLM 0.35.
-            **supported_arguments(Scheduler, log_stats=engine.counts, collect_stats=engine.counts),
-        )
+        self._hasher = make_hasher(config, kv_cache_config)
+        self.scheduler = make_scheduler(config, kv_cache_config, has_stats=engine.counts)
         self.side = self.scheduler.connector.scheduler_side
         self.pool = HeldPool()
         self._keyspace = self.scheduler.connector._identity.keyspace
@@ -219,21 +155,11 @@ class Rig:
         resumable: bool = False, **sampling: Any,
     ) -> Request:  # fmt: skip
         """Adds a request that generates ``outputs`` tokens."""
-        parameters = SamplingParams(
-            max_tokens=outputs, ignore_eos=True, temperature=0.0, **sampling
-        )
-        request = Request(
-            request_id=name,
-            prompt_token_ids=list(tokens),
-            sampling_params=parameters,
-            pooling_params=None,
-            cache_salt=salt,
-            trace_headers=headers,
-            priority=priority,
-            lora_request=LoRARequest(f"tenant {lora}", lora, f"tenant {lora}") if lora else None,
-            block_hasher=self._hasher,
-            resumable=resumable,
-        )
+        adapter = LoRARequest(f"tenant {lora}", lora, f"tenant {lora}") if lora else None
+        request = make_request(
+            name, list(tokens), outputs, self._hasher, sampling=sampling, cache_salt=salt,
+            trace_headers=headers, priority=priority, lora_request=adapter, resumable=resumable,
+        )  # fmt: skip
         self.scheduler.add_request(request)
         self.requests[name] = request
         return request

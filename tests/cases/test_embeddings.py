@@ -9,13 +9,14 @@ import logging
 import pytest
 import vllm
 import vllm.logger
-from scheduler_rig import UnrunForCausalLM, model_config
+from scheduler_rig import model_config
 from test_engine_arguments import SMALL, our_lines, ours
 from vllm import ModelRegistry
 from vllm.config import KVTransferConfig, VllmConfig
 from vllm.engine.arg_utils import EngineArgs
 from vllm.model_executor.models.interfaces import SupportsMultiModal
 
+from lab.builder import UnrunForCausalLM
 from umbp.connector.identity import settings
 
 UMBP = ours(**SMALL)

@@ -11,9 +11,9 @@ import pytest
 from bare_scheduler import BareScheduler
 from vllm.v1.outputs import KVConnectorOutput
 
+from lab.builder import runner_output
 from lab.releases import vllm_is_before
 from lab.sim.models import EngineOptions, ModelKind, sim_model
-from lab.sim.workers import runner_output
 from umbp.connector.vllm_compat.engine import preempts_failed_loads
 
 pytestmark = pytest.mark.oldest

@@ -14,10 +14,10 @@ from bare_scheduler import BareScheduler
 from vllm.sampling_params import SamplingParams
 from vllm.v1.request import Request
 
+from lab.builder import runner_output
 from lab.sim.engine import SimEngine
 from lab.sim.requests import SimRequest
 from lab.sim.site import SimWorld
-from lab.sim.workers import runner_output
 from umbp.connector.kv.groups import GroupRules
 from umbp.fsm import Wait
 

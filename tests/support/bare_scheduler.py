@@ -6,13 +6,8 @@ from unittest import mock
 
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorBase_V1, SupportsHMA
-from vllm.sampling_params import SamplingParams
-from vllm.v1.core.sched.async_scheduler import AsyncScheduler
-from vllm.v1.core.sched.scheduler import Scheduler
-from vllm.v1.outputs import KVConnectorOutput
-from vllm.v1.request import Request
 
-from lab.sim.workers import runner_output
+from lab.builder import connector_output, fixed_output, make_request, make_scheduler
 
 
 class _IdleConnector(KVConnectorBase_V1, SupportsHMA):
@@ -43,30 +38,21 @@ class BareScheduler:
         if not has_connector:
             config.kv_transfer_config = None
         with mock.patch.object(KVConnectorFactory, "create_connector", _IdleConnector):
-            self.scheduler = (AsyncScheduler if model.options.async_scheduling else Scheduler)(
-                vllm_config=config,
-                kv_cache_config=model.kv_cache_config,
-                structured_output_manager=model.structured_output,
-                block_size=model.block_tokens,
-                hash_block_size=model.hash_tokens,
-            )
+            self.scheduler = make_scheduler(config, model.kv_cache_config)
         self.cache, self._hasher = self.scheduler.kv_cache_manager, model.hasher
 
     def add(self, name, prompt, answer=1, priority=0, *, stop=(), **fields):
         """Every sampled token is 9. ``fields`` has further arguments of vLLM's ``Request``."""
-        sampling = SamplingParams(max_tokens=answer, ignore_eos=True, stop_token_ids=list(stop))
-        fields |= {"priority": priority, "block_hasher": self._hasher}
-        request = Request(name, list(prompt), sampling, None, **fields)
+        fields |= {"priority": priority, "sampling": {"stop_token_ids": list(stop)}}
+        request = make_request(name, list(prompt), answer, self._hasher, **fields)
         self.scheduler.add_request(request)
         return request
 
     def plan(self, loaded=()):
         """Returns a step and its result, for the scheduler's ``update_from_output``."""
         output = self.scheduler.schedule()
-        names = list(output.num_scheduled_tokens)
-        tokens = [[] if self.scheduler.requests[one].is_prefill_chunk else [9] for one in names]
-        report = KVConnectorOutput(finished_recving=set(loaded)) if loaded else None
-        return output, runner_output(names, tokens, report)
+        report = connector_output([], loaded) if loaded else None
+        return output, fixed_output(self.scheduler, output, report, token=9)
 
     def step(self, loaded=()):
         """Runs a step, in which the loads of the named requests end."""

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import attrs
 import numpy as np
-from vllm.sampling_params import SamplingParams
 from vllm.v1.request import Request, RequestStatus
 
 from benchmarks.hits.clock.disk import TimedDisk
@@ -22,8 +21,8 @@ from benchmarks.hits.clock.jobs import Blocks, Job
 from benchmarks.hits.clock.times import Times
 from benchmarks.hits.connectors import Counted
 from benchmarks.hits.reports import Report, take_due
+from lab.builder import fixed_output, make_request
 from lab.releases import vllm_is_before
-from lab.sim.workers import runner_output
 
 _EMPTY_STEP_S: Final = 0.001
 _ARRIVAL_S: Final = 0.003
@@ -82,14 +81,14 @@ class TimedEngine:
         hashes = list(map(_block_hash, turn.blocks + turn.answer))
         # No connector may know where the answer ends.
         room = self._scheduler.max_model_len - turn.tokens
-        request = Request(
+        request = make_request(
             request_id,
             np.zeros(turn.tokens, np.int32) if _TAKES_ARRAYS else [0] * turn.tokens,
-            SamplingParams(max_tokens=room, temperature=0.0),
-            None,
+            room,
+            lambda one: hashes[len(one.block_hashes) : one.num_tokens // unit],
+            sampling={"ignore_eos": False},
             arrival_time=job.arrived_s,
             priority=job.priority,
-            block_hasher=lambda one: hashes[len(one.block_hashes) : one.num_tokens // unit],
         )
         self._scheduler.add_request(request)
         self.jobs[request_id] = job
@@ -145,11 +144,10 @@ class TimedEngine:
         while self._disk_reports and self._disk_reports[0].due_s <= now_s:
             self._reports.appendleft(self._disk_reports.popleft())
         open_count = len(self._reports)
-        result = take_due(self._reports, now_s)
-        self.failed_loads += len(result.failed_recving)
-        ids = list(step.output.num_scheduled_tokens)
-        sampled: list[list[int]] = [[] for _ in ids]
-        self._scheduler.update_from_output(step.output, runner_output(ids, sampled, result))
+        report = take_due(self._reports, now_s)
+        self.failed_loads += len(report.failed_recving)
+        result = fixed_output(self._scheduler, step.output, report)
+        self._scheduler.update_from_output(step.output, result)
         return len(self._reports) < open_count
 
     def _decode(self, request: Request, now_s: float) -> Job | None:

@@ -17,7 +17,7 @@ from unittest import mock
 import torch
 
 from benchmarks.common.lmcache_shim import NO_REPORTS, old_vllm_names
-from benchmarks.control_plane.engine import PlaneEngine, Shape
+from benchmarks.control_plane.engine import Engine, Shape
 from benchmarks.control_plane.peers import Played
 from benchmarks.hits.clock.cases import LMCACHE_TUNED
 from benchmarks.hits.connectors import Counted
@@ -133,7 +133,7 @@ class _Worker(Played):
     def options(self, shape: Shape) -> dict[str, Any]:
         return dict(self._options)
 
-    def open(self, engine: PlaneEngine) -> None:
+    def open(self, engine: Engine) -> None:
         self._adapter = engine.connector.scheduler_adapter
         self._adapter._heartbeats = {}  # Otherwise, its first lookup would start a thread.
         layouts = self._server.context.layout_desc_registry

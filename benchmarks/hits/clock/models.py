@@ -1,21 +1,17 @@
 # SPDX-License-Identifier: Apache-2.0
 """Starts vLLM's scheduler and a connector's worker for a family of models."""
 
-import copy
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-import attrs
-from vllm.v1.core.kv_cache_utils import resolve_kv_cache_block_sizes
-from vllm.v1.structured_output import StructuredOutputManager
-
-from benchmarks.control_plane.engine import PlaneEngine, Shape, transfer_config
+from benchmarks.control_plane.engine import PlaneEngine, Shape
 from benchmarks.hits.clock.cases import Contender
 from benchmarks.hits.clock.jobs import Blocks
 from benchmarks.hits.connectors import Counted
-from benchmarks.hits.engine import FamilyEngine, Hashes
+from benchmarks.hits.engine import PlannedEngine
 from benchmarks.hits.families import FAMILIES, Config, Family, Scale, plan
+from lab.builder import block_sizes
 from lab.cache_groups import Layer
 
 ROOM_TOKENS: Final = 2048
@@ -103,7 +99,7 @@ class Planned:
         family = Family(config, {**(arguments or {}), **fixed})
         scale = Scale(longest, gpu_tokens // contexts, contexts)
         self._plan = made = plan(family, folder, is_narrow=False, drafts=False, scale=scale)
-        tokens, unit = resolve_kv_cache_block_sizes(made.scheduler_cache, made.vllm_config)
+        tokens, unit = block_sizes(made.vllm_config, made.scheduler_cache)
         # vLLM makes the blocks of a model with recurrent state as large as a state.
         self.blocks = Blocks(tokens, unit, tokens == block_tokens, context_tokens)
         self.block_count = made.scheduler_cache.num_blocks - 1
@@ -111,21 +107,7 @@ class Planned:
 
     def start(self, connector: Counted, contender: Contender, stack: ExitStack) -> Any:
         """See ``Model``."""
-        config, cache = copy.copy(self._plan.vllm_config), self._plan.scheduler_cache
-        config.scheduler_config = copy.copy(config.scheduler_config)
         flags = {"max_num_seqs": contender.seqs, "max_num_batched_tokens": contender.step}
-        for name, value in (*flags.items(), *contender.scheduling):
-            setattr(config.scheduler_config, name, value)
-        config.kv_transfer_config = transfer_config(connector, Shape())
-        made = attrs.evolve(self._plan, vllm_config=config)
-        connector.open(FamilyEngine(made, connector, Hashes(made, ())))  # type: ignore[arg-type]
-        scheduler = config.scheduler_config.get_scheduler_cls()(
-            vllm_config=config,
-            kv_cache_config=cache,
-            structured_output_manager=StructuredOutputManager(config),
-            block_size=self.blocks.tokens,
-            hash_block_size=self.blocks.hash_tokens,
-        )
-        stack.callback(scheduler.shutdown)
-        stack.callback(connector.close)
-        return scheduler
+        engine = PlannedEngine(self._plan, connector, **flags | dict(contender.scheduling))
+        stack.callback(engine.close)
+        return engine.scheduler

@@ -17,7 +17,7 @@ from unittest import mock
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
-from benchmarks.control_plane.engine import PlaneEngine, Shape
+from benchmarks.control_plane.engine import Engine, Shape
 from benchmarks.control_plane.peers import InTree, Played
 from benchmarks.hits.clock.cases import EMBEDDED, STORE_LAZY
 from benchmarks.hits.connectors import CONNECTORS, Counted
@@ -98,7 +98,7 @@ class _Store(Played):
     def options(self, shape: Shape) -> dict[str, Any]:
         return dict(self._options)
 
-    def open(self, engine: PlaneEngine) -> None:
+    def open(self, engine: Engine) -> None:
         connector_type = getattr(importlib.import_module(self.module), self.type_name)
         self._worker = connector_type(
             engine.rank_config(0), KVConnectorRole.WORKER, engine.kv_cache_config
