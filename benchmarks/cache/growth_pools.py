@@ -41,8 +41,6 @@ class _Managed:
 
         self._manager = LocalManager(capacity_bytes, PriorityPolicy, piece_bytes=PIECE_BYTES)
         self._manager.register(sizes)
-        # A baseline up to 0.13 has the other name.
-        self._refresh = getattr(self._manager, "touch", None) or self._manager.refresh
         self._chain, self._prefix, self._idle = Chain, base.Prefix, base.PrefixUse.IDLE
         self._clock = itertools.count()
 
@@ -57,7 +55,7 @@ class _Managed:
 
     def refresh(self, parts: Sequence[Part]) -> None:
         keys, now = [key for part in parts for key in part.keys], next(self._clock)
-        self._refresh(self._prefix(keys, self._idle, str(now), now))
+        self._manager.refresh(self._prefix(keys, self._idle, str(now), now))
 
     def used_bytes(self) -> int:
         return self._manager.stats().used_bytes or 0

@@ -104,10 +104,8 @@ class Pool:
     def refresh(self, talk: int, end: int) -> float:
         records, now = self._code.records, next(self._ends)
         prefix = records.Prefix(_keys(talk, 0, end), records.PrefixUse.IDLE, str(now), now)
-        # A baseline up to 0.13 has the other name.
-        refresh = getattr(self._manager, "touch", None) or self._manager.refresh
         begun_s = self._clock()
-        refresh(prefix)
+        self._manager.refresh(prefix)
         return self._clock() - begun_s
 
 

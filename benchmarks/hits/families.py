@@ -200,9 +200,9 @@ class Plan:
 
         room = 0.0
         for group in filter(vllm_compat.is_cacheable, self.scheduler_cache.kv_cache_groups):
-            is_state, window_tokens = _state_and_window(group)
-            blocks = min(tokens, window_tokens or tokens) / group.block_size
-            room += min(1, blocks) if is_state else blocks
+            kind = vllm_compat.group_kind(group)
+            blocks = min(tokens, kind.window_tokens or tokens) / group.block_size
+            room += min(1, blocks) if kind.is_state else blocks
         return room
 
 
@@ -269,14 +269,7 @@ def _resting_blocks(group: Any, typical_tokens: int) -> int:
 
     if not vllm_compat.is_cacheable(group):
         return 0
-    is_state, window_tokens = _state_and_window(group)
-    return 1 if is_state else int(-(-(window_tokens or typical_tokens) // group.block_size))
-
-
-def _state_and_window(group: Any) -> tuple[bool, int | None]:
-    """Returns whether a group has recurrent state, and the tokens of its window."""
-    from umbp.connector import vllm_compat
-
-    # This also runs with umbp 0.13, which has no ``group_kind``.
-    kind, window_tokens = vllm_compat.event_fields(group)
-    return kind == "mamba", window_tokens
+    kind = vllm_compat.group_kind(group)
+    return (
+        1 if kind.is_state else int(-(-(kind.window_tokens or typical_tokens) // group.block_size))
+    )

@@ -24,26 +24,11 @@ Results = dict[str, Any]
 
 
 def read(path: Path) -> Results:
-    """Reads results, also those of ``conversations`` and ``gpu_restore`` in earlier releases."""
-    try:
-        results = dict(json.loads(path.read_text(encoding="utf-8")))
-        if "cases" not in results:
-            kind = {"conversations": "chat", "gpu_restore": "restore"}[results["benchmark"]]
-            results["cases"] = {kind: dict(results)}
-        if results.get("gaps") and "gaps" not in results["cases"]:
-            results["cases"]["gaps"] = {"samples": _by_round(results["gaps"])}
-    except (KeyError, TypeError, ValueError):
-        raise ValueError(f"{path} has no results; name a file that --json has written") from None
-    return results
-
-
-def _by_round(gaps: Mapping[str, Mapping[str, Sequence[Any]]]) -> dict[str, list[dict[str, Any]]]:
-    """Sorts times between tokens, which are by engine, kind and round, by engine and round."""
-    found = {
-        name: [dict(zip(kinds, one, strict=True)) for one in zip(*kinds.values(), strict=False)]
-        for name, kinds in gaps.items()
-    }
-    return {name: rounds for name, rounds in found.items() if rounds}
+    """Reads a file that ``--json`` has written."""
+    with suppress(TypeError, ValueError):
+        if "cases" in (results := dict(json.loads(path.read_text(encoding="utf-8")))):
+            return results
+    raise ValueError(f"{path} has no results; name a file that --json has written")
 
 
 def _digest(parts: Sequence[bytes]) -> str:

@@ -116,22 +116,18 @@ def test_flags_set_the_rounds_and_lengths_of_restores_and_gaps(run):
     assert [len(gaps[kind]) for kind in ("quiet", "hits", "restores")] == [16 * 4] * 3
 
 
-def test_files_of_earlier_releases_open(run, tmp_path, capsys):
-    published = json.loads(PUBLISHED.read_text())
-    without_cases = tmp_path / "flat.json"
-    flat = {"benchmark": "conversations", "origin": published["origin"]}
-    without_cases.write_text(json.dumps(flat | published["cases"]["chat"]))
-    for path in (PUBLISHED, without_cases):
-        assert run(f"--show={path}")[0] == 0
-        assert "TTFT p50: umbp memory / SimpleCPUOffload = 0.693" in capsys.readouterr().out
+def test_saved_samples_open(run, tmp_path, capsys):
+    assert run(f"--show={PUBLISHED}")[0] == 0
+    assert "TTFT p50: umbp memory / SimpleCPUOffload = 0.693" in capsys.readouterr().out
     assert run(f"--show={PUBLISHED}", "--check")[0] == 1
     missed = re.findall("^missed: .*", capsys.readouterr().out, re.M)
     assert all("joins runs" in line for line in missed)
 
-    gaps = {"umbp memory": {"quiet": [[1], [1]], "hits": [[2], [2]], "restores": [[3], [3]]}}
-    flat |= {"benchmark": "gpu_restore", "gaps": gaps}
-    without_cases.write_text(json.dumps(flat | published["cases"]["restore"]))
-    assert run(f"--show={without_cases}")[0] == 0
+    results, path = json.loads(PUBLISHED.read_text()), tmp_path / "gaps.json"
+    gaps = {"samples": {"umbp memory": [{"quiet": [1], "hits": [2], "restores": [3]}] * 2}}
+    results["cases"] = {"restore": results["cases"]["restore"], "gaps": gaps}
+    path.write_text(json.dumps(results))
+    assert run(f"--show={path}")[0] == 0
     printed = capsys.readouterr().out
     assert "with restores: umbp memory / with hits = 1.500" in printed
     assert "umbp standalone / umbp embedded = 1.3" in printed

@@ -20,7 +20,6 @@ from unittest import mock
 
 import attrs
 
-from benchmarks.common.renamed import RESULTS
 from benchmarks.hits.clock.cases import Disk
 from benchmarks.hits.clock.models import Model
 from benchmarks.hits.clock.times import Times
@@ -152,13 +151,13 @@ class TimedDisk(Umbp):
         if not ends_s:
             return report, []
         (message,), late = report.answers, []
-        for answer in getattr(message, RESULTS):
+        for answer in message.results:
             if answer.job_id in ends_s:
                 name, due_s = {self._requests[answer.job_id]}, ends_s[answer.job_id]
                 alone = [WorkerMetadata([answer])], report.received & name, report.failed & name
                 late.append(Report(max(report.due_s, due_s), *alone))
-        on_time = [a for a in getattr(message, RESULTS) if a.job_id not in ends_s]
-        rest = attrs.evolve(message, **{RESULTS: on_time})
+        on_time = [a for a in message.results if a.job_id not in ends_s]
+        rest = attrs.evolve(message, results=on_time)
         names = {self._requests[job_id] for job_id in ends_s}
         return Report(report.due_s, [rest], report.received - names, report.failed - names), late
 
