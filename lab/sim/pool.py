@@ -118,11 +118,6 @@ class SimPool(WorkerPool):
         self._stalled = False
         self._may_stick = True
 
-    @property
-    def open_jobs(self) -> int:
-        """Transfers that have not ended."""
-        return len(self._jobs)
-
     # ------------------------------------------------------------ WorkerPool
 
     def register(self, memory: KVMemory) -> None:

@@ -5,8 +5,6 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-import attrs
-
 from lab.sim.memory import StoredPage
 from umbp.backends.base import EpochSource
 
@@ -33,17 +31,13 @@ class SimStore:
 
     Args:
         capacity_objects: How many objects it holds.
-        on_insert: Called with each new key and its content.
+        check: Checks each new key and its content.
     """
 
-    def __init__(
-        self,
-        capacity_objects: int,
-        on_insert: Callable[[bytes, StoredPage], None] | None = None,
-    ) -> None:
+    def __init__(self, capacity_objects: int, check: Callable[[bytes, StoredPage], None]) -> None:
         self._capacity = capacity_objects
         self._objects: OrderedDict[bytes, StoredPage] = OrderedDict()
-        self._on_insert = on_insert
+        self.check = check
         self._evictions: deque[bytes] = deque(maxlen=_EVICTIONS_MAX)
         self.evicted_count = 0
         self.pins: Counter[bytes] = Counter()
@@ -64,17 +58,11 @@ class SimStore:
             self._objects.move_to_end(key)
         return found
 
-    def check(self, key: bytes, content: StoredPage) -> None:
-        """Checks an object as ``put`` does, but does not store it."""
-        if self._on_insert is not None:
-            self._on_insert(key, content)
-
     def put(self, key: bytes, content: StoredPage) -> None:
         """Stores an object. If the key exists, its first content stays."""
         if self.get(key) is not None:
             return
-        if self._on_insert is not None:
-            self._on_insert(key, content)
+        self.check(key, content)
         self._objects[key] = content
         if len(self._objects) > self._capacity:
             self.evict([next(one for one in self._objects if not self.pins[one])])
@@ -89,13 +77,6 @@ class SimStore:
     def take_evictions(self) -> list[bytes]:
         """Returns the keys that have been evicted since the last call."""
         return [self._evictions.popleft() for _ in range(len(self._evictions))]
-
-    def spoil_newest(self, count: int) -> None:
-        """Corrupts the ``count`` newest objects, so that only a check can notice."""
-        for key in list(self._objects)[-count:]:
-            content = self._objects[key]
-            values = tuple(value + 1 for value in content.values)
-            self._objects[key] = attrs.evolve(content, values=values)
 
     def evict_oldest(self, count: int) -> None:
         """Removes the ``count`` least recently used objects."""
