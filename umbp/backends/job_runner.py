@@ -25,6 +25,7 @@ import attrs
 from umbp.backends.base import Arrival, JobResult, TransferJob, TransferOutcome, WorkerPool
 from umbp.backends.block_access import BlockAccess
 from umbp.errors import BackendStalled, UsageError
+from umbp.utils.text import one_line
 from umbp.utils.threads import Thread
 
 MAX_LOADS_BEFORE_STORE: Final = 8
@@ -477,7 +478,7 @@ def _failed(job: TransferJob, error: Exception) -> JobResult:
         job.job_id,
         TransferOutcome.FAILED,
         failed_keys=tuple(key for part in job.parts for key in part.keys),
-        reason=f"{type(error).__name__}: {' '.join(str(error).split())}"[:_REASON_CHARS_MAX],
+        reason=f"{type(error).__name__}: {one_line(error)}"[:_REASON_CHARS_MAX],
     )
 
 

@@ -15,6 +15,7 @@ import attrs
 
 from umbp.backends.base import BACKEND_API, Backend
 from umbp.errors import ConfigError
+from umbp.utils.text import one_line
 
 ENTRY_POINT_GROUP: Final = "umbp.backends"
 
@@ -91,13 +92,13 @@ def _load(backend: InstalledBackend, entry: importlib.metadata.EntryPoint) -> An
     except ImportError as error:
         what = f"the module {error.name}" if error.name else "what is missing"
         raise ConfigError(
-            f"backend {backend} cannot be imported: {_one_line(error)}; install {what}, "
+            f"backend {backend} cannot be imported: {one_line(error)}; install {what}, "
             f"or reinstall {backend.distribution}"
         ) from error
     except Exception as error:  # A third party's module may raise anything.
         raise ConfigError(
             f"backend {backend} cannot be loaded from {backend.target}: "
-            f"{type(error).__name__}: {_one_line(error)}; reinstall {backend.distribution}"
+            f"{type(error).__name__}: {one_line(error)}; reinstall {backend.distribution}"
         ) from error
 
 
@@ -117,7 +118,3 @@ def _check(backend: InstalledBackend, loaded: Any) -> None:
             f"backend {backend}: {backend.target} lacks {missing}; "
             f"install another version of {backend.distribution}"
         )
-
-
-def _one_line(error: BaseException) -> str:
-    return " ".join(str(error).split())

@@ -31,6 +31,7 @@ from umbp.cli.size import size
 from umbp.cli.trace import trace
 from umbp.errors import UmbpError
 from umbp.utils.console import say
+from umbp.utils.text import one_line
 
 EXIT_USAGE: Final = 2
 EXIT_INTERRUPTED: Final = 130
@@ -119,7 +120,7 @@ def _refuse_arguments(error: Any) -> int:
 
 
 def _refuse(program: str, message: str) -> int:
-    say(f"{program}: {' '.join(message.split())}", file=sys.stderr)
+    say(f"{program}: {one_line(message)}", file=sys.stderr)
     return EXIT_USAGE
 
 

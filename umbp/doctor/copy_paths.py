@@ -34,6 +34,7 @@ from umbp.doctor.finding import Finding, Level, fail, ok, warn
 from umbp.doctor.probe import RESULT_MARKER
 from umbp.doctor.random_kv import BLOCK_BYTES, RandomKV, WrongBytes
 from umbp.errors import BackendError
+from umbp.utils.text import one_line
 
 _BLOCKS: Final = {"cuda": 256, "cpu": 16}
 _ROUNDS: Final = 2
@@ -70,7 +71,7 @@ def _judge(name: str, rates: _Rates, way_out: str = "", *, compares: bool = True
     except WrongBytes as error:
         return fail(f"{name}: {error}", "do not use umbp on this machine, and report this line")
     except Exception as error:  # Drivers and compilers may raise anything.
-        what = f"{name}: {' '.join(str(error).split())[:300] or type(error).__name__}"
+        what = f"{name}: {one_line(error)[:300] or type(error).__name__}"
         return Finding(Level.WARN if way_out else Level.FAIL, what, way_out)
     return ok(f"{name}: {shown}{'; all bytes are equal' if compares else ''}")
 
@@ -224,7 +225,7 @@ class _Warnings(logging.Handler):
     """Reports a backend that falls back to a slower path."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        _print(warn(" ".join(record.getMessage().split())))
+        _print(warn(one_line(record.getMessage())))
 
 
 def _main(device: torch.device) -> None:

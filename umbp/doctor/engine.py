@@ -18,6 +18,7 @@ from umbp.doctor.host import Host
 from umbp.doctor.plan import EXTRA, SEVERAL, EnginePlan
 from umbp.errors import UmbpError
 from umbp.options import option_rows
+from umbp.utils.text import one_line
 from umbp.utils.values import parse_bool
 
 _TEXT: Final = "text"
@@ -143,7 +144,7 @@ def start(host: Host, plan: EnginePlan) -> Finding:
     try:
         check_engine(engine_config(host, plan), kv_copies=plan.kv_copies)
     except UmbpError as error:
-        return fail(" ".join(str(error).split()))
+        return fail(one_line(error))
     except ImportError as error:
         return skip(f"needs {error.name}")
     return ok("passes the engine's own checks")

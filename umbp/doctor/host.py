@@ -19,6 +19,7 @@ from umbp.backends.host import numa_policy
 from umbp.backends.host.limits import is_in_memory, memory_limits
 from umbp.backends.mori.master.address import MasterAddress, Presence
 from umbp.doctor.probe import RESULT_MARKER
+from umbp.utils.text import one_line
 
 _PROBE_TIMEOUT_S: Final = 300.0
 """Importing PyTorch and MORI from a cold network file system may take minutes."""
@@ -146,7 +147,7 @@ class Host:
 
 
 def _why_ended(status: int, errors: str) -> str:
-    last = " ".join((errors.strip().splitlines() or ["no output"])[-1].split())
+    last = one_line((errors.strip().splitlines() or ["no output"])[-1])
     if status < 0:
         try:
             name = signal.Signals(-status).name

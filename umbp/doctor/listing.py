@@ -14,6 +14,7 @@ from umbp.connector.start.config import ConnectorOptions
 from umbp.errors import ConfigError, UmbpError
 from umbp.options import SIZE, OptionRow, option_rows
 from umbp.utils.console import open_console, print_json, print_rows, say
+from umbp.utils.text import one_line
 
 _CONNECTOR: Final = "connector"
 
@@ -34,7 +35,7 @@ def usability(installed: InstalledBackend) -> str:
     try:
         find_backend(installed.name).check_available()
     except UmbpError as error:
-        return "no: " + " ".join(str(error).split())
+        return "no: " + one_line(error)
     return "yes"
 
 
@@ -47,7 +48,7 @@ def print_options(word: str, *, as_json: bool) -> None:
         try:
             types[name] = find_backend(name).options_type
         except UmbpError as error:
-            say(f"umbp options: {' '.join(str(error).split())}", file=sys.stderr)
+            say(f"umbp options: {one_line(error)}", file=sys.stderr)
     sections = options_by_owner(types, with_connector=word not in names)
     if word not in names:
         sections = _matching(sections, word.lower())

@@ -22,6 +22,7 @@ from umbp.connector.vllm_compat.listed import CONNECTOR, STORE_CONNECTOR
 from umbp.doctor.config_file import ConfigFile, shown
 from umbp.errors import ConfigError, UmbpError, UsageError
 from umbp.model_config import UnknownSize, config_path, kv_copies, read_model, token_bytes
+from umbp.utils.text import one_line
 
 SEVERAL: Final = "MultiConnector"
 """vLLM's connector that combines several others. Its extra config lists them in ``connectors``."""
@@ -250,7 +251,7 @@ def read_plan(  # noqa: PLR0913 - keyword-only
         checked.backend.check_host(checked.backend_options, site)
     except UmbpError as error:
         checked = None
-        problem = " ".join(str(error).split())
+        problem = one_line(error)
     is_kept = checked is not None and checked.options.keep_load_failure_policy
     return EnginePlan(
         transfer=transfer,

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from umbp.backends.mori.master.rdma import usable_devices
 from umbp.errors import UmbpError
+from umbp.utils.text import one_line
 
 RESULT_MARKER: Final = "umbp-probe "
 """Marks the line with the result, because libraries print lines of their own."""
@@ -43,7 +44,7 @@ def probe(what: str) -> dict[str, Any]:
             return _scheduler(what.removeprefix(SCHEDULER))
         return _torch() if what == "torch" else _backend(what.removeprefix(BACKEND))
     except (ImportError, OSError, UmbpError) as error:
-        return {"problem": " ".join(str(error).split())}
+        return {"problem": one_line(error)}
 
 
 def _torch() -> dict[str, Any]:

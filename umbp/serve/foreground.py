@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from umbp.errors import BackendUnavailable
 from umbp.utils.console import open_console, say, step
+from umbp.utils.text import one_line
 
 if TYPE_CHECKING:
     from umbp.backends.mori.child_process import ChildProcess
@@ -45,7 +46,7 @@ def run_in_foreground(
                 tend()
             program.require_running()
         except BackendUnavailable as error:
-            say(f"umbp serve: {' '.join(str(error).split())}", file=sys.stderr)
+            say(f"umbp serve: {one_line(error)}", file=sys.stderr)
             return 1
         except _StopRequested:
             console.print("stopping")

@@ -19,6 +19,7 @@ from umbp.errors import BackendUnavailable, ConfigError, UmbpError
 from umbp.options import format_size, parse_options
 from umbp.serve.foreground import run_in_foreground, stop_on_signals
 from umbp.utils.console import progress_line, say
+from umbp.utils.text import one_line
 
 if TYPE_CHECKING:
     from umbp.backends.host.servers import UnixAddress
@@ -191,7 +192,7 @@ def _status_of(run: Callable[[], int], lasting: tuple[type[UmbpError], ...] = ()
     except lasting:
         raise
     except UmbpError as error:
-        say(f"umbp serve: {' '.join(str(error).split())}", file=sys.stderr)
+        say(f"umbp serve: {one_line(error)}", file=sys.stderr)
         return 1
 
 

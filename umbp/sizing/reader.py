@@ -49,6 +49,7 @@ from umbp.sizing.replicas import find_replicas
 from umbp.sizing.trimming import find_trimmed
 from umbp.sizing.turns import join_turns, time_turns
 from umbp.sizing.units import with_usual_unit
+from umbp.utils.text import one_line
 
 DEFAULT_BLOCK_TOKENS: Final = 64
 
@@ -175,7 +176,7 @@ def _naming(name: str, paths: Sequence[Path]) -> Iterator[None]:
     try:
         yield
     except BadLog as error:
-        message = " ".join(str(error).split())
+        message = one_line(error)
         if not message.startswith("line"):
             raise ConfigError(f"{name} {message}") from error
         raise ConfigError(message if len(paths) > 1 else f"{name}, {message}") from error

@@ -14,6 +14,7 @@ from umbp.errors import ConfigError
 from umbp.options import parse_options
 from umbp.testing.conformance_files import OpenIn
 from umbp.testing.conformance_rig import MakePool, PoolCase
+from umbp.utils.text import one_line
 
 OPTIONS_FLAG = "--umbp-backend-options"
 HARNESS_FLAG = "--umbp-harness"
@@ -83,7 +84,7 @@ def load_harness(target: str) -> Harness:
     except (AttributeError, ImportError, ValueError) as error:
         raise ConfigError(
             f"{HARNESS_FLAG} is {target!r}, which cannot be imported "
-            f"({' '.join(str(error).split())}); name it as MODULE:NAME"
+            f"({one_line(error)}); name it as MODULE:NAME"
         ) from error
     if not isinstance(harness, Harness):
         raise ConfigError(

@@ -21,6 +21,7 @@ from umbp.testing.harness import (
     harness_by_name,
     load_harness,
 )
+from umbp.utils.text import one_line
 
 BACKEND_FLAG: Final = "--umbp-backend"
 PATIENCE_FLAG: Final = "--umbp-patience-s"
@@ -62,7 +63,7 @@ def pytest_configure(config: pytest.Config) -> None:
         else:
             config.stash[_HARNESS] = harness_by_name(name, config.getoption(OPTIONS_FLAG))
     except (BackendError, ConfigError) as error:
-        raise pytest.UsageError(" ".join(str(error).split())) from error
+        raise pytest.UsageError(one_line(error)) from error
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

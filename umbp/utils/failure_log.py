@@ -7,6 +7,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from umbp.utils.text import one_line
+
 _QUIET_S: Final = 600.0
 """A reason is news again if it has not occurred for this long."""
 
@@ -31,7 +33,7 @@ class FailureLog:
         self._seen_s: dict[str, float] = {}
 
     def note(self, reason: object) -> None:
-        text = " ".join(str(reason).split()) or repr(reason)
+        text = one_line(reason) or repr(reason)
         kind, now_s = _NUMBER.sub("", text), self._clock()
         # A copy, so that two threads can at worst warn twice.
         recent = {one: at for one, at in self._seen_s.items() if now_s - at < _QUIET_S}

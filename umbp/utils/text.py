@@ -20,6 +20,11 @@ def as_text(text: str, limit: int = LINE_CHARACTERS) -> str:
     return _cut("".join(escaped), limit)
 
 
+def one_line(value: object) -> str:
+    """Returns the text of a value, such as an error, with one space for each run of whitespace."""
+    return " ".join(str(value).split())
+
+
 def _cut(text: str, limit: int) -> str:
     end = (limit - 3) // 2
     return text if len(text) <= limit else f"{text[:end]}...{text[-end:]}"

@@ -12,6 +12,7 @@ import attrs
 from umbp.backends.lookup.sockets import listener
 from umbp.errors import ConfigError
 from umbp.utils.private_files import FolderUse, check_private_directory, private_directory
+from umbp.utils.text import one_line
 
 SCHEME: Final = "unix://"
 
@@ -82,4 +83,4 @@ def log_tail(path: Path | None) -> str:
         text = path.read_bytes()[-_LOG_TAIL_BYTES:].decode(errors="replace")
     except OSError:
         return ""
-    return f"; {path} ends with: {' '.join(text.split())}" if text.strip() else f"; see {path}"
+    return f"; {path} ends with: {one_line(text)}" if text.strip() else f"; see {path}"

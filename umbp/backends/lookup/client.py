@@ -47,6 +47,7 @@ from umbp.backends.lookup.ports import RemoteSocket
 from umbp.errors import ConfigError, UsageError
 from umbp.keys import KeySpace
 from umbp.utils.private_files import private_directory
+from umbp.utils.text import one_line
 
 QUEUE_LIMIT: Final = 256
 """How many questions may be open at once. ZeroMQ also queues at most this many for each rank."""
@@ -234,7 +235,7 @@ class SocketLookupClient(LookupClient):
                     )
                 )
         except Exception as error:  # The pool may raise anything.
-            reason = f"rank {rank}: {type(error).__name__}: {' '.join(str(error).split())}"
+            reason = f"rank {rank}: {type(error).__name__}: {one_line(error)}"
             return LookupAnswer(question.question_id, None, reason)
         return join_ranks(question.question_id, masks, self._indexes)
 

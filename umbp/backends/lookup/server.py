@@ -35,6 +35,7 @@ from umbp.backends.lookup.sockets import RENEW_S, SocketClaim, claim
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.keys import KeySpace
 from umbp.utils.failure_log import FailureLog
+from umbp.utils.text import one_line
 from umbp.utils.threads import Thread
 
 logger = logging.getLogger(__name__)
@@ -190,7 +191,7 @@ class LookupServer:
         except MessageError as refusal:
             error = str(refusal)
         except Exception as failure:  # The pool may raise anything.
-            error = f"{type(failure).__name__}: {' '.join(str(failure).split())}"
+            error = f"{type(failure).__name__}: {one_line(failure)}"
         else:
             kinds = masks, from_disk(masks), from_disk(masks, ONLY_ON_DISK)
             present, on_disk, unread = (tuple(map(pack_mask, one)) for one in kinds)

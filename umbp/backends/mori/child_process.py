@@ -1,15 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Runs a program as a child process, which never outlives this process.
-
-The child ends even if this process is killed, because Linux then sends the child a signal
-(``PR_SET_PDEATHSIG``, prctl(2)).
-"""
+"""Runs a program as a child process, which never outlives this process."""
 
 import contextlib
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Mapping, MutableMapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -17,19 +12,9 @@ from typing import Final
 from umbp.backends.host.servers import log_tail as log_tail
 from umbp.backends.host.servers import open_log as open_log
 from umbp.errors import BackendUnavailable
+from umbp.utils.processes import tied
 
 STOP_TIMEOUT_S: Final = 5.0
-
-_RUN_TIED: Final = """
-import ctypes, os, signal, sys
-PR_SET_PDEATHSIG = 1
-ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-# There is no signal if the parent has died before this call.
-if os.getppid() == int(sys.argv[1]):
-    os.execv(sys.argv[2], sys.argv[2:])
-"""
-"""Script that asks Linux for the signal, then executes the program. The ``preexec_fn`` of
-``subprocess`` is no alternative, because it can deadlock if this process has several threads."""
 
 
 class ChildProcess:
@@ -52,7 +37,7 @@ class ChildProcess:
         with contextlib.ExitStack() as files:
             log = None if log_path is None else files.enter_context(open_log(log_path))
             self._process = subprocess.Popen(
-                [sys.executable, "-I", "-S", "-c", _RUN_TIED, str(os.getpid()), *command],
+                tied(command),
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,

@@ -23,6 +23,7 @@ from umbp.backends.mori.machines import why_no_mori
 from umbp.backends.mori.variables import drop_workload_trace
 from umbp.errors import BackendError, BackendUnavailable
 from umbp.options import format_size
+from umbp.utils.text import one_line
 
 LOG_LEVELS: Final = ("debug", "info", "warn", "error", "critical")
 """The log levels that MORI 1.2.4 knows. MORI ignores all other values."""
@@ -184,7 +185,7 @@ def _why_not_loaded(error: Exception) -> str:
             f"MORI is not installed: pip install '{_DISTRIBUTION}' "
             "(it has wheels for Python 3.10 and 3.12)"
         )
-    text = " ".join(str(error).split())[:_REASON_CHARS_MAX]
+    text = one_line(error)[:_REASON_CHARS_MAX]
     library = _SHARED_LIBRARY.search(text)
     if library is not None and "cannot open shared object file" in text:
         return (

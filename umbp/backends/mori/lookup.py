@@ -23,6 +23,7 @@ from umbp.backends.mori.client import shared_names
 from umbp.backends.mori.link import Link
 from umbp.errors import BackendError, UsageError
 from umbp.keys import KeySpace
+from umbp.utils.text import one_line
 from umbp.utils.threads import DaemonExecutor
 
 logger = logging.getLogger(__name__)
@@ -208,7 +209,7 @@ class MoriLookup(LookupClient):
             reason = str(error)
         except Exception as error:  # Native code may raise anything.
             reason = f"{type(error).__name__}: {error}"
-        return LookupAnswer(question.question_id, None, " ".join(reason.split()))
+        return LookupAnswer(question.question_id, None, one_line(reason))
 
     def _answer(self, question: LookupQuestion) -> LookupAnswer:
         ranks = range(self._rank_count)

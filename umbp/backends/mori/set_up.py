@@ -9,6 +9,7 @@ from umbp.backends.mori.library import load_mori
 from umbp.backends.mori.machines import why_no_mori
 from umbp.errors import BackendUnavailable
 from umbp.utils.console import open_console, say, step
+from umbp.utils.text import one_line
 
 _UBUNTU: Final = {(3, 10): "Ubuntu 22.04", (3, 12): "Ubuntu 24.04"}
 """Where MORI's wheel for each Python was built."""
@@ -38,6 +39,6 @@ def set_up() -> int:
             return 1
         say(f"MORI {load_mori().version} loads; `umbp doctor --gpu` tests a backend")
     except BackendUnavailable as error:
-        say(" ".join(str(error).split()))
+        say(one_line(error))
         return 1
     return 0

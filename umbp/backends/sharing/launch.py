@@ -23,6 +23,7 @@ from umbp.backends.sharing.served import CLOSE_S
 from umbp.backends.sharing.server import AddressTaken, PoolServer, logging_to_stderr
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import BackendUnavailable, ConfigError
+from umbp.utils.text import one_line
 
 _CLAIM_S: Final = 2 * CLOSE_S
 """How long a new server tries to get the address. The last one keeps it while it writes to disk."""
@@ -87,7 +88,7 @@ def _open(address: Address, settings: PoolSettings, epoch_path: Path) -> PoolSer
 
 def _say(line: str) -> None:
     with contextlib.suppress(OSError):  # The engine may have been killed, and others wait.
-        os.write(sys.stdout.fileno(), f"\n{' '.join(line.split())}\n".encode())
+        os.write(sys.stdout.fileno(), f"\n{one_line(line)}\n".encode())
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
 
 

@@ -6,7 +6,6 @@ output. SIGTERM makes it close the pool. It never outlives the server, and the s
 outlive a child that has ended or hangs.
 """
 
-import ctypes
 import logging
 import os
 import signal
@@ -34,6 +33,7 @@ from umbp.backends.sharing.served import (
     ServedPool,
     use_whole_process,
 )
+from umbp.utils.processes import tied
 from umbp.utils.threads import DaemonExecutor, Thread
 
 logger = logging.getLogger(__name__)
@@ -43,7 +43,6 @@ T = TypeVar("T")
 HUNG_S: Final = 60.0
 """How long a child may hang before the server kills it. See ``HangClock``."""
 
-_PR_SET_PDEATHSIG: Final = 1
 _LEVEL_END: Final = "\x1f"
 
 
@@ -91,7 +90,7 @@ class PoolProcess(Pool):
         with theirs:
             files = theirs.fileno(), memory
             self._process = subprocess.Popen(
-                [sys.executable, "-m", __name__, *map(str, files)],
+                tied([sys.executable, "-m", __name__, *map(str, files)]),
                 env=python_environment(),
                 cwd="/",
                 stdin=subprocess.DEVNULL,
@@ -206,7 +205,6 @@ def _serve(pool: ServedPool, channel: Channel) -> None:
 
 
 def _main(connection: int, memory: int) -> None:
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     logging.basicConfig(
         stream=sys.stdout, level=logging.INFO, format=f"%(levelno)d{_LEVEL_END}%(message)s"
     )

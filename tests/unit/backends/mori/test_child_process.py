@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from lookup_ranks import PATIENCE_S, wait_until
 
-from umbp.backends.mori import child_process
 from umbp.backends.mori.child_process import ChildProcess
 from umbp.errors import BackendUnavailable
+from umbp.utils import processes
 
 PARENT = """
 import os, time
@@ -55,7 +55,7 @@ def test_a_program_ends_when_its_parent_is_killed(is_early: bool) -> None:
 
 def test_a_program_whose_parent_has_died_already_is_not_run() -> None:
     for parent_id, output in ((os.getpid(), b"runs\n"), (0, b"")):
-        command = [sys.executable, "-c", child_process._RUN_TIED, str(parent_id)]
+        command = [sys.executable, "-c", processes._RUN_TIED, str(parent_id)]
         ended = subprocess.run([*command, "/bin/echo", "runs"], capture_output=True, check=True)
         assert ended.stdout == output
 
