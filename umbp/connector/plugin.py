@@ -105,7 +105,7 @@ def _check_arguments(engine_args: Any) -> None:
     Raises ``ConfigError`` if umbp's connector has a name or a module path that cannot work.
     """
     transfer = getattr(engine_args, "kv_transfer_config", None)
-    _check_names(transfer)
+    _refuse_store_connector(transfer)
     ours = _our_options(transfer)
     if not ours:
         if advice := leftover_name(transfer):
@@ -136,21 +136,15 @@ def _check_arguments(engine_args: Any) -> None:
     )
 
 
-def _check_names(transfer: Any) -> None:
-    """Refuses ``UMBPStoreConnector`` where it can only mean umbp. Warns where vLLM runs its own."""
+def _refuse_store_connector(transfer: Any) -> None:
+    """Raises ``ConfigError`` for the name ``UMBPStoreConnector`` where it can only mean umbp."""
     for one in listed_connectors(transfer):
-        if one.name != STORE_CONNECTOR:
-            continue
-        from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+        if one.name == STORE_CONNECTOR:
+            from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
-        if one.module:
-            if one.module.partition(".")[0] == "umbp":
+            is_known = one.name in KVConnectorFactory._registry
+            if one.module.partition(".")[0] == "umbp" if one.module else not is_known:
                 raise ConfigError(NOT_OURS)
-        elif one.name in KVConnectorFactory._registry:
-            log_with_vllm()
-            logger.warning("%s", NOT_OURS)
-        else:
-            raise ConfigError(NOT_OURS)
 
 
 def _our_options(transfer: Any) -> list[dict[str, Any]]:
@@ -159,6 +153,10 @@ def _our_options(transfer: Any) -> list[dict[str, Any]]:
 
 
 def _accept_configuration(vllm_config: Any) -> None:
+    listed = listed_connectors(vllm_config.kv_transfer_config)
+    if any(one.name == STORE_CONNECTOR for one in listed):
+        log_with_vllm()
+        logger.warning("%s", NOT_OURS)
     _check_configuration(vllm_config)
     if _our_options(vllm_config.kv_transfer_config):
         pass_on_host_engines(vllm_config)
