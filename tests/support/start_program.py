@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 # Not umbp: it is installed, so its imports do not depend on a program's path.
-FOLDERS: Final = ("benchmarks", "tests", "tools")
+FOLDERS: Final = ("benchmarks", "lab", "tests", "tools")
 PEERS: Final = ("lmcache",)
 """The libraries that only a peer's own module imports, and that no environment has."""
 CLASS: Final = re.compile(r"([a-z_]+)\.([A-Z][a-z]\w+)")

@@ -64,7 +64,7 @@ def test_the_search_finds_each_way_to_use_such_a_name(source, found):
 
 
 @pytest.mark.xslow
-@pytest.mark.parametrize("folder", ["umbp", "tools", "benchmarks", "tests"])
+@pytest.mark.parametrize("folder", ["umbp", "lab", "tools", "benchmarks", "tests"])
 def test_no_source_uses_a_name_that_conda_s_python_lacks(folder):
     files = list((ROOT / folder).rglob("*.py"))
     assert files
