@@ -150,11 +150,6 @@ SIZES = {
     "embedded, with room": (mori("embedded", 9) | prefill(20, 80), UNKNOWN, 0.2),
     "embedded of 0.13": (mori("embedded", 999) | prefill(0, 0, 100), UNKNOWN, None),
     "the engine that reports the pool is not selected": (REUSE | prefill(0, 100), UNKNOWN, None),
-    "an engine of 0.12 beside": (
-        FULL | prefill(0, 100) | {'umbp_lookups_started_total{instance="old"}': 1},
-        UNKNOWN,
-        None,
-    ),
     "no reuse": (FULL | prefill(0, 100) | {returned("found"): 0}, "No prefix reuse", 0),
     "reuse of KV from before a restart": (
         FULL | prefill(0, 100) | {returned("found"): 0, restored("disk"): 900},
@@ -280,8 +275,6 @@ def test_the_pool_is_described_only_while_an_engine_reports_it(check, series, st
         (BOTH | {DISK_EVICTED: 600, "umbp_disk_objects": 100}, 60, 0.5),
         # The disk is off.
         (BOTH | dict.fromkeys(DISK, 0), 60, None),
-        # A server of 0.11 reports neither the size of its disk nor its evictions.
-        ({name: BOTH[name] for name in BOTH if name != "umbp_disk_capacity_bytes"}, 60, None),
     ],
 )
 def test_the_tier_that_keeps_kv_longest_counts(check, series, stay, in_use):

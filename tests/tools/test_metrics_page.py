@@ -99,7 +99,7 @@ def test_every_metric_is_on_the_dashboard_with_all_values_of_its_labels():
             for name, matchers, _ in found
         )
     }
-    assert missing == {"vllm:umbp_requests"}  # It is deprecated.
+    assert not missing
 
 
 def test_the_first_screen_asks_three_questions():

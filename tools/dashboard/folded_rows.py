@@ -296,9 +296,7 @@ _REQUESTS: Final = (
         _gauge("their turn", "live_requests", 'wait="turn"')
         | _gauge("room", "live_requests", 'wait=~"room|reserved|place|lora_slot"')
         | _gauge("a lookup", "live_requests", 'wait=~"lookup|lookup_again|lookup_limit"')
-        | _gauge(
-            "a load", "live_requests", 'wait=~"load|shared_load|head_start|gpu_hit|other_load"'
-        )
+        | _gauge("a load", "live_requests", 'wait=~"load|shared_load|gpu_hit|other_load"')
         | _gauge("a store", "live_requests", 'wait="store"')
         | _gauge("the files of a LoRA adapter", "live_requests", 'wait="adapter"'),
     ),

@@ -3,7 +3,7 @@
 
 from typing import Final
 
-from dashboard.queries import in_use, rate, series, without_metric
+from dashboard.queries import in_use, rate, series
 from umbp.connector.reporting.metric_table import CAPACITY_SHARE_MAX, FULL_SHARE
 
 _RANGE: Final = "$__range"
@@ -86,7 +86,7 @@ def capacity_misses() -> dict[str, str]:
     # With `shared`, only the engine that reports the pool also reports the blind spots of its disk.
     sees_misses = _with(
         f"{in_use('pool')} or {series('pool_capacity_bytes', _EMBEDDED)}",
-        unless=(_was_set("disk_has_unseen_misses"), without_metric("prefill_tokens_total", _RANGE)),
+        unless=(_was_set("disk_has_unseen_misses"),),
     )
     misses_little = _with(f"{_share('capacity|unknown')} <= {CAPACITY_SHARE_MAX}", sees_misses)
     # After a restart, a disk restores prefixes that the history lacks.

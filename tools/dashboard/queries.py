@@ -32,12 +32,6 @@ def vllm_rate(name: str, *labels: str, window: str = STEP) -> str:
     return f"rate({{{matchers}}}[{window}]) and on ({_ENGINE}) {with_umbp}"
 
 
-def without_metric(name: str, window: str) -> str:
-    """Finds the engines with umbp that lack a counter, as those of an earlier release may."""
-    engines = rate("lookups_started_total", window=window)
-    return f"{engines} unless on ({_ENGINE}) {rate(name, window=window)}"
-
-
 def in_use(tier: str) -> str:
     """Returns the used share of the pools or the disks that report both numbers."""
     used, capacity = (series(f"{tier}_{name}_bytes") for name in ("used", "capacity"))
