@@ -127,7 +127,10 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._process_id = os.getpid()
         self._spans = None
         if is_scheduler:
-            self._spans = open_spans(vllm_config.observability_config.otlp_traces_endpoint)
+            if endpoint := vllm_config.observability_config.otlp_traces_endpoint:
+                from vllm.tracing.otel import get_span_exporter  # It imports gRPC.
+
+                self._spans = open_spans(endpoint, get_span_exporter)
             # By default, vLLM fails a request whose load fails. vLLM's scheduler reads this policy
             # later.
             if not config.options.keep_load_failure_policy:

@@ -26,13 +26,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-def open_spans(endpoint: str | None) -> SpanLog | None:
-    """Returns a ``SpanLog`` that sends spans to ``endpoint``, or None if there is no endpoint."""
-    if not endpoint:
-        return None
-    from vllm.tracing.otel import get_span_exporter
-
-    return SpanLog(OtelSpans(partial(get_span_exporter, endpoint)))
+def open_spans(endpoint: str, open_exporter: Callable[[str], Any]) -> SpanLog:
+    """Returns a ``SpanLog`` that sends spans to ``endpoint``."""
+    return SpanLog(OtelSpans(partial(open_exporter, endpoint)))
 
 
 def wall_offset_s() -> float:

@@ -237,11 +237,10 @@ def test_a_closed_way_out_takes_nothing_and_closes_again(kept: Kept) -> None:
     assert kept.names == []
 
 
-def test_neither_opentelemetry_nor_vllm_is_imported_without_an_endpoint() -> None:
+def test_the_modules_import_neither_opentelemetry_nor_vllm() -> None:
     script = """
 import sys
 import umbp.trace.otel, umbp.trace.spans
-umbp.trace.otel.open_spans(None)
 print([name for name in sys.modules if name.startswith(("opentelemetry.", "vllm"))])
 """
     done = subprocess.run(
