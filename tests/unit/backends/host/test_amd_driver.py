@@ -107,7 +107,7 @@ def test_an_engine_that_joins_counts_the_server_s_size_and_the_other_gpus(host, 
     add_gpus(host)
     with Host() as place:
         place.serve()
-        PoolSettings(capacity_bytes=512 * GIB).write(place.address)
+        PoolSettings(capacity_bytes=512 * GIB, history_bytes=1).write(place.address)
         raw = SHARED | {"address": str(place.address)}
         check(raw)
         assert_found(found("page locking", host, raw), "warn", LIFT, "--capacity-bytes", "8 GiB on")
