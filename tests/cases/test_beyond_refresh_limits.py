@@ -14,7 +14,7 @@ import scheduler_rig
 from scheduler_rig import BLOCK_TOKENS
 
 from umbp.connector.setup import open_scheduler_side
-from umbp.fsm.refreshes import Refreshes
+from umbp.retention.refreshes import Refreshes
 
 pytestmark = pytest.mark.slow
 
@@ -52,10 +52,14 @@ def computed(make_rig, policy, waiting, pool_prompts, *, outputs=1, **fields):
     return sum(steps)
 
 
-REFRESHES, PREFIXES = "umbp.fsm.refreshes", "umbp.connector.scheduler.retention.refreshes"
+REFRESHES, PREFIXES = "umbp.retention.refreshes", "umbp.retention.checks"
 RUNNING = {"outputs": 12, "blocks": 30}
 TRIALS = {
-    "waiting requests": ({f"{REFRESHES}.HELD_MAX": 2, "umbp.fsm.hold_queue.HELD_MAX": 2}, 20, {}),
+    "waiting requests": (
+        {f"{REFRESHES}.HELD_MAX": 2, "umbp.retention.hold_queue.HELD_MAX": 2},
+        20,
+        {},
+    ),
     "a burst": ({}, 80, {"blocks": 210, "requests": 40, "step_tokens": 4096, "outputs": 4}),
     "keys of a step": ({f"{REFRESHES}.KEYS_PER_STEP": 1}, 24, {}),
     "keys of a second": ({f"{REFRESHES}.KEYS_PER_S": (16, 64)}, 24, {}),
@@ -63,12 +67,12 @@ TRIALS = {
     "time between rounds": ({f"{REFRESHES}.ROUND_GAP_S": 10.0}, 24, {}),
     "late reports": ({f"{PREFIXES}._CHECK_LIFETIME_S": TICK_S / 10}, 24, RUNNING),
     "a long shortage": (
-        {"umbp.connector.scheduler.retention.thrashing.THRASHING_REQUESTS": 1},
+        {"umbp.retention.thrashing.THRASHING_REQUESTS": 1},
         24,
         RUNNING,
     ),
     "a short shortage": (
-        {"umbp.connector.scheduler.retention.thrashing.THRASHING_REQUESTS": 640},
+        {"umbp.retention.thrashing.THRASHING_REQUESTS": 640},
         24,
         RUNNING,
     ),

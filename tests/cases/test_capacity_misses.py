@@ -23,8 +23,8 @@ from lab.sim.models import EngineOptions, ModelKind, sim_model
 from lab.sim.site import SimWorld
 from umbp.connector.kv.kinds import has_state
 from umbp.connector.reporting.metric_table import CAUSES, COUNTED, prefilled
-from umbp.connector.scheduler.retention.policy import PoolBlocks
 from umbp.connector.setup import open_scheduler_side
+from umbp.retention.engine import PoolBlocks
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

@@ -79,7 +79,7 @@ def taught(engine):
     """Returns chats that begin after so many useless outputs that the pool takes no more."""
     for seed in range(100, 110):
         (chats := Users(engine, 8, seed)).ask(output=160)
-        if engine.connector.scheduler_side._refreshes.has_skipped_decode_kv:
+        if engine.connector.scheduler_side.retention.policy.has_skipped_decode_kv:
             (chats := Users(engine, 8)).ask()
             return chats
     raise AssertionError("the pool still takes outputs")
@@ -141,7 +141,7 @@ def test_outputs_whose_end_is_rewritten_pay_only_with_full_attention(start, kind
         for said in chats.outputs:
             said[-QUESTION - 1] = 2
         chats.go_on(continues=True)
-    assert engine.connector.scheduler_side._refreshes.stores_decode_kv() == (
+    assert engine.connector.scheduler_side.retention.policy.stores_decode_kv() == (
         kind is ModelKind.DENSE
     )
 
@@ -230,7 +230,7 @@ def test_an_engine_that_preempts_stores_outputs_without_next_turns(start):
         engine = start(blocks=blocks, total_capacity_bytes=128 * PAGE_BYTES, eviction_policy="lru")
         for seed in (3, 4):
             Users(engine, 16, seed).ask()
-        users, prefixes = Users(engine, 16), engine.connector.scheduler_side._refreshes
+        users, prefixes = Users(engine, 16), engine.connector.scheduler_side.retention.policy
         requests, keeps = [engine.add(prompt, OUTPUT) for prompt in users.prompts], False
         while not all(one.finished for one in requests):
             engine.step()

@@ -126,7 +126,7 @@ def test_a_disk_that_has_caught_up_gets_new_prompts_at_once(open_site):
 def test_a_disk_that_is_slow_to_read_gets_new_prompts_at_once(open_site):
     with open_site(8) as site:
         site.cycle(2)
-        assert site.side._refreshes.is_exclusive
+        assert site.side.retention.policy.is_exclusive
         serve(site.engine, last := [7] * 65)
     with open_site(8, disk_restore="always") as site:
         assert serve(site.engine, last)[0] == 64

@@ -12,7 +12,7 @@ from hybrid_queue import steady_engine
 from lab.sim.memory import PAGE_BYTES
 from lab.sim.models import EngineOptions, sim_model
 from lab.sim.site import SimWorld
-from umbp.fsm.hold_queue import HoldQueue
+from umbp.retention.hold_queue import HoldQueue
 
 pytestmark = pytest.mark.slow
 

@@ -59,8 +59,8 @@ def test_a_renewal_of_an_unknown_prompt_names_its_first_block_and_the_ends_of_at
         waiting = engine.add([7] * (20 * BLOCK_TOKENS + 5), 1)
         keys = GROUPS * (BLOCK_TOKENS + 1) + 19
         assert [renewal_of(engine, waiting) for _ in range(2)] == [keys, keys]
-        (hold,) = engine.connector.scheduler_side.core.refreshes.held.values()
-        assert hold.keys == keys
+        (record,) = engine.connector.scheduler_side.retention.refreshes.held
+        assert record.hold.keys == keys
 
 
 def test_a_renewal_searches_the_prefix_of_a_request_that_is_still_storing(tmp_path):

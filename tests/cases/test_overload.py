@@ -204,7 +204,7 @@ def take_turns(make_rig, monkeypatch, pool_prompts, *, outputs=1, **fields):
 
     lru = functools.partial(held_pool.MemoryOptions, eviction_policy="lru")
     monkeypatch.setattr(held_pool, "MemoryOptions", lru)
-    monkeypatch.setattr("umbp.fsm.refreshes.ROUND_GAP_S", 1000.0)
+    monkeypatch.setattr("umbp.retention.refreshes.ROUND_GAP_S", 1000.0)
     pool = held_pool.HeldPool(capacity_bytes=pool_prompts * 8 * 128)
     monkeypatch.setattr(scheduler_rig, "HeldPool", lambda: pool)
     rig = make_rig(eviction_policy="lru", **fields)

@@ -183,7 +183,7 @@ def test_a_prompt_that_the_pool_has_held_does_not_make_it_exclusive(open_rig):
     rig.add("waiting", [*text(30, 0), 0])
     rig.run()
     assert rig.side.counters()["tokens_restored"]
-    assert not rig.side._refreshes.is_exclusive
+    assert not rig.side.retention.policy.is_exclusive
 
 
 def test_lazy_offload_loses_nothing_to_a_long_load(open_rig):

@@ -28,10 +28,10 @@ from lab.sim.site import SimWorld
 from lab.sim.text import VIDEO_TOKEN, text_of
 from umbp.connector.identity import settings
 from umbp.connector.reporting.metric_table import returned
-from umbp.connector.scheduler.retention.policy import RetentionPolicy
 from umbp.connector.scheduler.reusable import ALL, ReusableKv
 from umbp.connector.vllm_compat.positions import Positions
 from umbp.keys import PREFIX_BYTES
+from umbp.retention.policy import RetentionPolicy
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
@@ -206,10 +206,10 @@ def test_a_video_is_not_stored_after_a_load_within_the_step():
 @pytest.mark.parametrize("is_exclusive", [False, True])
 def test_blocks_that_the_gpu_evicts_are_stored_only_up_to_the_video(is_exclusive):
     engine = start(lazy_offload=not is_exclusive, total_capacity_bytes=1 << 30)
-    prefixes = engine.connector.scheduler_side._refreshes
+    side = engine.connector.scheduler_side
     if is_exclusive:
-        prefixes._choose_mode = lambda: None
-        prefixes.is_exclusive = prefixes._lazy.is_pool_undersized = True
+        side.retention.policy.choose_mode = lambda: None
+        side.retention.policy.is_exclusive = side._lazy.is_pool_undersized = True
     for _ in range(2):
         restored(engine, with_video(), 10, forgets=False)
     request = engine.requests[-1]

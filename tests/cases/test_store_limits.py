@@ -55,8 +55,8 @@ def test_no_preemption_refill_eviction_or_shutdown_stores_it(kind, mode, params,
     engine = start(kind, lazy_offload=mode == "lazy", total_capacity_bytes=1 << 30)
     side, seen, shared = engine.connector.scheduler_side, record_stores(engine), text(24, "system")
     if mode == "exclusive":
-        side._refreshes._choose_mode = lambda: None
-        side._refreshes.is_exclusive = side._refreshes._lazy.is_pool_undersized = True
+        side.retention.policy.choose_mode = lambda: None
+        side.retention.policy.is_exclusive = side._lazy.is_pool_undersized = True
     private = []
     for turn in range(3):  # Later turns hit on the GPU, and find that the pool has lost the KV.
         private += [send(engine, shared + text(21, one), 50, params) for one in range(7)]

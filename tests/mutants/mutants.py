@@ -19,7 +19,7 @@ SLOW_DISK: Final = "tests/cases/test_slow_disk.py"
 OVERLOAD: Final = "tests/cases/test_overload.py"
 QUEUE_ORDER: Final = "tests/cases/test_queue_order.py"
 HOLD_ORDER: Final = "tests/cases/test_hold_order.py"
-HOLD_QUEUE: Final = "tests/unit/fsm/test_hold_queue.py"
+HOLD_QUEUE: Final = "tests/unit/retention/test_hold_queue.py"
 FILLS: Final = "tests/unit/connector/test_load_fills.py"
 GPU_BLOCKS: Final = "tests/cases/test_gpu_blocks.py"
 UNFILLED: Final = "tests/cases/test_unfilled_blocks.py"
@@ -823,13 +823,13 @@ MUTANTS: Final = (
         "a round of renewals ends with the last of the queue",
         "request = self._round.pop()",
         "request = self._round.pop(0)",
-        ("tests/unit/fsm/test_renewals.py",),
+        ("tests/unit/retention/test_renewals.py",),
     ),
     Mutant(
         "a request that has started is held again",
         "if request in self._round:",
         "if False:",
-        ("tests/unit/fsm/test_renewals.py",),
+        ("tests/unit/retention/test_renewals.py",),
     ),
     Mutant(
         "stores lead to no renewal",
@@ -923,7 +923,7 @@ MUTANTS: Final = (
         "renewals have a step's keys for themselves",
         "self._renew(room_keys if",
         "self._renew(KEYS_PER_STEP if",
-        ("tests/unit/fsm/test_renewals.py",),
+        ("tests/unit/retention/test_renewals.py",),
     ),
     Mutant(
         "a hybrid's renewal forgets the states that workers have found",
@@ -3236,134 +3236,138 @@ MUTANTS: Final = (
         "a system prompt makes a newcomer a next turn",
         "if self._forks[end] < _FORKS:",
         "if True:",
-        ("tests/unit/test_reuse.py",),
+        ("tests/unit/retention/test_reuse.py",),
     ),
     Mutant(
         "a second sample counts as a next turn",
         "queued.began - earlier.number < _REPEAT_GAP",
         "False",
-        ("tests/unit/test_reuse.py",),
+        ("tests/unit/retention/test_reuse.py",),
     ),
     Mutant(
         "a common prefix sinks with its prompts",
         "(common.is_rare or is_sinking)",
         "common.is_rare",
-        ("tests/unit/test_reuse.py",),
+        ("tests/unit/retention/test_reuse.py",),
     ),
     Mutant(
         "a popular document ranks like a system prompt",
         "common.pause > _BUSY_PAUSE and",
         "False and",
-        ("tests/unit/test_reuse.py",),
+        ("tests/unit/retention/test_reuse.py",),
     ),
     Mutant(
         "a pool that has missed nothing tries the exclusive mode",
         "0 < NEARLY * pool < gpu and",
         "0 < NEARLY * pool < 2 * gpu and",
-        ("tests/unit/test_reuse.py",),
+        ("tests/unit/retention/test_reuse.py",),
     ),
     Mutant(
         "an ample pool evicts by priority",
         "self._judge.slack_size, self.now",
         "math.inf, self.now",
-        ("tests/unit/test_reuse.py",),
+        ("tests/unit/retention/test_reuse.py",),
     ),
     Mutant(
         "a batch of one-off prompts outranks the chats of an ample pool",
         "if reuse.size and prompt.has_come_back:",
         "if reuse.size:",
-        ("tests/unit/test_reuse.py",),
+        ("tests/unit/retention/test_reuse.py",),
     ),
     Mutant(
         "outputs and prompts are copied twice for next to no hit",
         " + _GAIN_MIN * self._new * self._stores_twice",
         "",
-        ("tests/unit/test_reuse.py",),
+        ("tests/unit/retention/test_reuse.py",),
     ),
     Mutant(
         "outputs cost the ghost cache nothing",
         "- _STORE_COST * output",
         "",
-        ("tests/unit/test_ghost_caches.py",),
+        ("tests/unit/retention/test_ghost_caches.py",),
     ),
     Mutant(
         "the first wave has no credit",
         "self._lead + self._credit >= 0",
         "self._lead > 0",
-        ("tests/unit/test_ghost_caches.py",),
+        ("tests/unit/retention/test_ghost_caches.py",),
     ),
     Mutant(
         "outputs that a preempted request needs are not stored",
         " or self._forced > 0",
         "",
-        ("tests/unit/test_ghost_caches.py",),
+        ("tests/unit/retention/test_ghost_caches.py",),
     ),
     Mutant(
         "outputs take no room in their ghost cache",
         "self._stack.add_output(self.now, output_size)",
         "pass",
-        ("tests/unit/test_ghost_caches.py",),
+        ("tests/unit/retention/test_ghost_caches.py",),
     ),
     Mutant(
         "an output's states take no room in its ghost cache",
         "len(output) + self._ends.checkpoint_size if",
         "len(output) if",
-        ("tests/unit/test_ghost_caches.py",),
+        ("tests/unit/retention/test_ghost_caches.py",),
     ),
     Mutant(
         "outputs that the GPU restores score in full",
         "if on_gpu > part.output_begin:",
         "if False:",
-        ("tests/unit/test_ghost_caches.py",),
+        ("tests/unit/retention/test_ghost_caches.py",),
     ),
     Mutant(
         "a rewritten output scores in a hybrid",
         "size * is_usable",
         "size",
-        ("tests/unit/test_ghost_caches.py",),
+        ("tests/unit/retention/test_ghost_caches.py",),
     ),
     Mutant(
         "outputs stay given up although they pay",
         "None if drops else one.priority",
         "None",
-        ("tests/unit/test_ghost_caches.py",),
+        ("tests/unit/retention/test_ghost_caches.py",),
     ),
     Mutant(
         "an engine takes a shared pool for its own",
         "min(max(self._capacity, stretch), self._shown)",
         "max(self._capacity, stretch)",
-        ("tests/unit/test_ghost_caches.py",),
+        ("tests/unit/retention/test_ghost_caches.py",),
     ),
     Mutant(
         "a failed lookup shrinks a pool for long",
         "misses and misses[0][0] < distance",
         "False",
-        ("tests/unit/test_ghost_caches.py",),
+        ("tests/unit/retention/test_ghost_caches.py",),
     ),
     Mutant(
         "reuse: a forgotten output leaves no remnant",
         "self._remnants.add(oldest.hashes[shared - 1], oldest.remnant(size, shared))",
         "pass",
-        ("tests/unit/test_reuse_limits.py::test_a_large_wave_keeps_its_outputs",),
+        ("tests/unit/retention/test_reuse_limits.py::test_a_large_wave_keeps_its_outputs",),
     ),
     Mutant(
         "reuse: a forgotten prompt leaves no remnant",
         "self._remnants.add(key, Remnant(prompt.number, size, min(end, prompt.stored)))",
         "pass",
-        ("tests/unit/test_reuse_limits.py::test_forgotten_documents_count_against_their_outputs",),
+        (
+            "tests/unit/retention/test_reuse_limits.py::test_forgotten_documents_count_against_their_outputs",
+        ),
     ),
     Mutant(
         "reuse: a remnant stands only for itself",
         "max(one.size, (self._expired - came) / self._density)",
         "one.size",
-        ("tests/unit/test_reuse_limits.py::test_remnants_stand_for_all_that_was_forgotten",),
+        (
+            "tests/unit/retention/test_reuse_limits.py::test_remnants_stand_for_all_that_was_forgotten",
+        ),
     ),
     Mutant(
         "reuse: the credit fades with requests",
         "math.exp(-new / self._horizon.size)",
         "math.exp(-max(new / self._horizon.size, 1 / self._memory))",
         (
-            "tests/unit/test_reuse_limits.py::test_chats_keep_their_outputs_in_a_flood_of_tiny_requests",
+            "tests/unit/retention/test_reuse_limits.py::test_chats_keep_their_outputs_in_a_flood_of_tiny_requests",
         ),
     ),
     Mutant(
@@ -3371,7 +3375,7 @@ MUTANTS: Final = (
         "max(0.0, -self._lead) / self._memory if output else 0",
         "0",
         (
-            "tests/unit/test_reuse_limits.py::test_a_huge_pool_pays_for_useless_outputs_only_for_a_while",
+            "tests/unit/retention/test_reuse_limits.py::test_a_huge_pool_pays_for_useless_outputs_only_for_a_while",
         ),
     ),
     Mutant(
@@ -3379,21 +3383,23 @@ MUTANTS: Final = (
         "self._horizon.stretch(distance.with_outputs)",
         "pass",
         (
-            "tests/unit/test_reuse_limits.py::test_a_guessed_size_stretches_to_outputs_that_were_not_stored",
+            "tests/unit/retention/test_reuse_limits.py::test_a_guessed_size_stretches_to_outputs_that_were_not_stored",
         ),
     ),
     Mutant(
         "reuse: a guessed size stretches although the pool misses",
         "if self._capacity < self._shown <= self._stretch:",
         "if False:",
-        ("tests/unit/test_reuse_limits.py::test_a_large_wave_stores_no_outputs_that_cannot_hit",),
+        (
+            "tests/unit/retention/test_reuse_limits.py::test_a_large_wave_stores_no_outputs_that_cannot_hit",
+        ),
     ),
     Mutant(
         "reuse: failed lookups stop the storing of decode KV for good",
         "self._horizon.expire(self.now)",
         "pass",
         (
-            "tests/unit/test_reuse_limits.py::test_failed_lookups_stop_outputs_only_until_they_expire",
+            "tests/unit/retention/test_reuse_limits.py::test_failed_lookups_stop_outputs_only_until_they_expire",
         ),
     ),
     Mutant(
@@ -3401,7 +3407,7 @@ MUTANTS: Final = (
         "self._trust * self._penalties",
         "self._penalties",
         (
-            "tests/unit/test_reuse_limits.py::test_priorities_are_those_of_lru_in_a_pool_that_outlasts_the_memory",
+            "tests/unit/retention/test_reuse_limits.py::test_priorities_are_those_of_lru_in_a_pool_that_outlasts_the_memory",
         ),
     ),
     Mutant(
@@ -3409,14 +3415,16 @@ MUTANTS: Final = (
         " and not goes_on:",
         " and False:",
         (
-            "tests/unit/test_reuse_limits.py::test_a_flood_with_one_system_prompt_does_not_shorten_the_usual_pause",
+            "tests/unit/retention/test_reuse_limits.py::test_a_flood_with_one_system_prompt_does_not_shorten_the_usual_pause",
         ),
     ),
     Mutant(
         "reuse: requests without a block age the model",
         "if not (hashes or output or other_size):",
         "if False:",
-        ("tests/unit/test_reuse_limits.py::test_requests_without_a_block_change_no_decision",),
+        (
+            "tests/unit/retention/test_reuse_limits.py::test_requests_without_a_block_change_no_decision",
+        ),
     ),
     Mutant(
         "reuse: a history that fades sooner than its pool calls prompts new",
@@ -4243,7 +4251,7 @@ MUTANTS: Final = (
         "tiers: a disk that is behind counts as room for decode KV",
         "self._horizon.set_capacity(max(self._pool_size, disk_size))",
         "pass",
-        ("tests/unit/test_ghost_caches.py",),
+        ("tests/unit/retention/test_ghost_caches.py",),
     ),
     Mutant(
         "explain: a failed load reads as a hit",

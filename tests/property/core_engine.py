@@ -23,8 +23,9 @@ from umbp.fsm import (
     LeaseKind,
     LeasePart,
     LeaseState,
+    NotePhase,
+    Phase,
     PinBlocks,
-    RefreshPrefix,
     ReleasePins,
     RequestContext,
     RequestState,
@@ -143,9 +144,11 @@ class Engine:
                     assert lease.kind is LeaseKind.LOAD
                     assert lease.job_id not in self.pinning
                     self.pinning.add(lease.job_id)
-                case RefreshPrefix(request=request, has_ended=has_ended):
+                case NotePhase(request=request, phase=Phase.STARTED | Phase.DRAINED as phase):
                     # An earlier refresh would miss the blocks of the last transfer.
-                    state = RequestState.FINISHED if has_ended else RequestState.RUNNING
+                    state = (
+                        RequestState.FINISHED if phase is Phase.DRAINED else RequestState.RUNNING
+                    )
                     assert (request.state, request.epoch) == (state, self.core.epoch)
                 case CancelTransfer(lease=lease):
                     assert self.transfers[lease.job_id].sent

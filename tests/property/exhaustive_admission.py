@@ -192,7 +192,7 @@ class World:
         overlap = OverlapPlanner(near, near, True, 100, 1.0, near.clock)
         if "overlap" in scene.events:
             overlap.rate.note_plain(1, 1.0)
-        limits = CoreLimits(hash_tokens=UNIT_TOKENS, pinned_blocks_max=scene.pins, refreshes=True)
+        limits = CoreLimits(hash_tokens=UNIT_TOKENS, pinned_blocks_max=scene.pins)
         self.core = Core(limits)
         self.side = SchedulerSide(
             self.core, self.lookups, scene.options, strict=True, clock=near.clock, overlap=overlap
@@ -521,7 +521,8 @@ class World:
 
     def key(self):
         core, now_s = self.core, self.near.now_s
-        queue, steps = self.side._matcher.queue, self.side._steps
+        queue, steps = self.side._matcher.queue, self.core.steps
+        with_holds = [one.request for one in self.side.retention.refreshes.held]
 
         def block(at):
             one = self.pool.blocks[at]
@@ -541,7 +542,7 @@ class World:
                 *(one.has_wanted_room, one.outcome, own.state, own.wait, own.keeps_turn),
                 *(own.is_parked, lease(own.load), lease(own.joined), own.offered_free_blocks),
                 *(own.skips_lookups, own.skips_stores, own.planned_tokens, own.epoch),
-                *(own.local_tokens, own.hit_end_tokens, own in core.refreshes.held),
+                *(own.local_tokens, own.hit_end_tokens, own in with_holds),
                 not one.table and (own.answered_s < now_s, own.wait_deadline_s < now_s),
                 own.deadline_s < now_s,
                 own.is_parked
@@ -580,7 +581,7 @@ class AdmissionSpace:
         side = world.side
         shared = (
             one_group_rules(),
-            side._refreshes._policy,
+            side.retention.policy,
             side._capacity_misses,
             side._capacity_misses._history,
         )

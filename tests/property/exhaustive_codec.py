@@ -31,7 +31,6 @@ from umbp.fsm import Core, CoreLimits, LeaseKind, LeaseState, RequestState, Tran
 from umbp.fsm.counters import CoreCounters
 from umbp.fsm.deadlines import DeadlineQueue
 from umbp.fsm.quarantine import Quarantine
-from umbp.fsm.refreshes import Refreshes
 from umbp.fsm.request import RequestContext
 
 State: TypeAlias = tuple[Any, ...]
@@ -334,7 +333,6 @@ def _empty(core: Core, state: State) -> None:
     core.requests = {}
     core.leases = {}
     core.loads = {}
-    core.refreshes = Refreshes(core.limits, core.emit)
     core.filling = {}
     core.counters = CoreCounters()
     if quarantine or len(core.quarantine):

@@ -120,7 +120,6 @@ class Bounds:
             open_leases_max=self.leases,
             pinned_blocks_max=self.pins,
             lazy_blocks_max=self.pins if self.lazy else 0,
-            refreshes=True,
         )
 
 

@@ -34,13 +34,15 @@ from umbp.fsm import (
     LookupSkipped,
     LossFound,
     NoHitYet,
+    NotePhase,
+    Notice,
+    Phase,
     PinBlocks,
     Preempted,
     RankArriving,
     RankFailed,
     RankStalled,
     RankSucceeded,
-    RefreshPrefix,
     ReleasePins,
     RequestFinished,
     RequestState,
@@ -89,11 +91,12 @@ class Pair:
 
     def without_refreshes(self, commands: Sequence[Command]) -> list[Command]:
         """Compares the refreshes with those of the model, and returns the other commands."""
-        refreshes = [one for one in commands if isinstance(one, RefreshPrefix)]
-        found = [(one.request.request_id, one.has_ended) for one in refreshes]
+        phases = [one for one in commands if isinstance(one, NotePhase)]
+        refreshes = [one for one in phases if one.phase in (Phase.STARTED, Phase.DRAINED)]
+        found = [(one.request.request_id, one.phase is Phase.DRAINED) for one in refreshes]
         assert sorted(found) == sorted(self.model.refreshes)
         self.model.refreshes.clear()
-        return [one for one in commands if not isinstance(one, RefreshPrefix)]
+        return [one for one in commands if not isinstance(one, Notice)]
 
     def adopt(self, commands: Sequence[Command], opened: Any) -> None:
         """Files the model's new lease under the job id that the core has chosen."""
@@ -412,7 +415,6 @@ def test_the_core_agrees_with_a_plain_model(
             open_leases_max=leases_max,
             pinned_blocks_max=blocks_max,
             lazy_blocks_max=lazy_max,
-            refreshes=True,
         )
     )
     every_move = MOVES | {"next": what_comes_next, "work": work}

@@ -216,7 +216,7 @@ class LaggingCopies(Watcher):
     def __init__(self, engine):
         super().__init__(engine)
         side = engine.connector.scheduler_side
-        side.core.stores_keep_up, side._store_queue.watch = False, tuple
+        side.core.stores_keep_up, side.core.store_queue.watch = False, lambda **_: ()
 
 
 def test_a_postponed_store_takes_no_block_that_a_failed_load_has_reused_for_the_same_hash():

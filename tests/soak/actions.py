@@ -235,7 +235,7 @@ def _round_trip(engine: ScenarioEngine, number: int) -> None:
         serve(prompt := chance.choices(range(500), k=length))
         side.store_deferred()  # It would take long to push the prompt out.
         _step_while(engine, _ROUND_TRIP_STEPS)
-        side._store_queue.is_limited = True
+        side.core.store_queue.is_limited = True
         engine.forget()
         serve(prompt)
         if engine.counters()["tokens_restored"]:

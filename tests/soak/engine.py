@@ -15,7 +15,7 @@ from soak.alone import OfferingEngine
 from soak.scenario import Feature, Scenario
 from soak.watcher import Watcher
 from umbp.backends.base import Prefix, PrefixUse
-from umbp.connector.scheduler.retention.refreshes import RefreshPlanner
+from umbp.connector.scheduler.side import SchedulerSide
 
 
 def calm_plan(scenario: Scenario) -> FaultPlan:
@@ -56,14 +56,15 @@ class ScenarioEngine(OfferingEngine):
                 pool.refresh = functools.partial(_refresh, self, store)
         if self.options.has_kv_events:
             self.connector._kv_events._announced_max = scenario.announced_max
-        prefixes = self.connector.scheduler_side._refreshes
+        side = self.connector.scheduler_side
         if self.has(Feature.REFRESHES) and scenario.seed % 2:
-            prefixes._thrashing._end_number = 1 << 30  # Few lose a running prompt under a queue.
+            # Few lose a running prompt under a queue.
+            side.retention._thrashing._end_number = 1 << 30
         if self.has(Feature.EXCLUSIVE_POOL):
-            prefixes._choose_mode = functools.partial(_start_exclusive, prefixes)
+            side.retention.policy.choose_mode = functools.partial(_start_exclusive, side)
         elif scenario.is_fault_free or scenario.loses_nothing:
             # This pool has room, but umbp is told 4 GiB, which is little for a real model's blocks.
-            prefixes._choose_mode = lambda: None
+            side.retention.policy.choose_mode = lambda: None
 
     def has(self, feature: Feature) -> bool:
         return feature in self.scenario.features
@@ -131,8 +132,8 @@ def _refresh(engine: ScenarioEngine, store: SimStore, prefix: Prefix) -> Future[
     return answer
 
 
-def _start_exclusive(prefixes: RefreshPlanner) -> None:
+def _start_exclusive(side: SchedulerSide) -> None:
     """umbp itself would first watch thousands of requests."""
-    if prefixes._lazy is not None:
-        prefixes.is_exclusive = True
-        prefixes._lazy.is_pool_undersized = prefixes._rules.is_simple
+    if side._lazy is not None:
+        side.retention.policy.is_exclusive = True
+        side._lazy.is_pool_undersized = side._rules.is_simple

@@ -15,8 +15,7 @@ from soak.alone import reserving_requests
 from umbp.connector import connector, vllm_compat
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.reporting import gpu_events
-from umbp.connector.scheduler import block_pool, reusable, side
-from umbp.connector.scheduler.retention import lazy
+from umbp.connector.scheduler import block_pool, lazy, reusable, side
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.vllm_compat import (
     lora,

@@ -86,7 +86,7 @@ class NothingLost(Watcher):
     def _unstored_hashes(self, request: SimRequest) -> list[bytes]:
         """Returns the hashes of the KV that the client, the options or umbp keep from the pool."""
         source, hashes = request.source, request.source.block_hashes
-        has_left = self.engine.connector.scheduler_side._refreshes.has_skipped_decode_kv
+        has_left = self.engine.connector.scheduler_side.retention.policy.has_skipped_decode_kv
         stores_answers = self.engine.options.save_decode_cache and not has_left
         count = len(hashes if stores_answers else self._prompt_hashes(request))
         if (limit := store_limit(source)) is not None:

@@ -16,9 +16,9 @@ from soak.scenario import STEP_KEYS, Scenario
 from soak.watcher import Watcher
 from umbp.backends.base import Prefix, PrefixUse
 from umbp.connector.connector import UMBPConnector
-from umbp.connector.scheduler.retention import refreshes as planner
-from umbp.fsm import refreshes
 from umbp.keys import split_prefix
+from umbp.retention import holds as planner
+from umbp.retention import refreshes
 
 
 class TooManyKeys(OracleError):

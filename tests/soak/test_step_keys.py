@@ -8,7 +8,7 @@ from lab.sim.options import EngineOptions, ModelKind
 from soak.runner import run
 from soak.scenario import STEP_KEYS, Scenario
 from soak.step_keys import StepKeysBounded, TooManyKeys
-from umbp.fsm.refreshes import KEYS_PER_STEP, Refreshes
+from umbp.retention.refreshes import KEYS_PER_STEP, Refreshes
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

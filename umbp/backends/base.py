@@ -50,13 +50,13 @@ from umbp.backends.records import ObjectLayout as ObjectLayout
 from umbp.backends.records import PoolSite as PoolSite
 from umbp.backends.records import PoolStats as PoolStats
 from umbp.backends.records import Prefix as Prefix
-from umbp.backends.records import PrefixUse as PrefixUse
 from umbp.backends.records import SchedulerSite as SchedulerSite
 from umbp.backends.records import TransferJob as TransferJob
 from umbp.backends.records import TransferOutcome as TransferOutcome
 from umbp.backends.records import TransferPart as TransferPart
 from umbp.backends.records import WorkerSite as WorkerSite
 from umbp.errors import UsageError
+from umbp.prefix_use import PrefixUse as PrefixUse
 
 BACKEND_API: Final = 2
 """Version of this contract."""

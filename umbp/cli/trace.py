@@ -40,6 +40,7 @@ def trace(
 
     Engines with option trace_bytes write traces. The replay gives the events to umbp's state
     machine, and compares its commands with those in the trace. Exit status 1: some commands differ.
+    A trace of an earlier format is only shown.
     """
     from umbp.trace.perfetto import as_perfetto
     from umbp.trace.story import tell
@@ -119,4 +120,6 @@ def _summary(played: "Sequence[Played]", differences: int) -> str:
     verdict = (
         f"{differences} of them differ in the replay" if differences else "the replay is equal"
     )
+    if played and played[0].difference is None:
+        verdict = "an earlier release wrote the trace, so its commands are not compared"
     return f"{len(played)} events of {len(requests)} requests in {seconds:.3f} s: {verdict}"

@@ -17,7 +17,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorWorkerMetadata,
 )
 
-from umbp.backends.base import Int64Array, PrefixUse
+from umbp.backends.base import Int64Array
 from umbp.fsm import (
     Event,
     RankArriving,
@@ -27,6 +27,7 @@ from umbp.fsm import (
     TransferLease,
 )
 from umbp.fsm.request import ObjectPin
+from umbp.retention.engine import HashRange
 
 logger = logging.getLogger(__name__)
 
@@ -102,10 +103,6 @@ def plan_of(lease: TransferLease) -> TransferPlan:
     )
 
 
-HashRange: TypeAlias = tuple[int, int, int, int]
-"""The index of a group, then start, stop and step of a range of block hashes."""
-
-
 @attrs.define
 class RefreshPlan:
     """Tells the workers how a request uses its blocks, which sets their order of eviction.
@@ -132,14 +129,6 @@ class RefreshPlan:
     is_renewal: bool = False
     hash_indexes: bytes = b""
     ignores_disk: bool = False
-
-    @classmethod
-    def of(
-        cls, request_id: str, use: PrefixUse, hashes: Sequence[bytes], ranges: list[HashRange]
-    ) -> "RefreshPlan":
-        if not hashes:
-            return cls(request_id, use.value, 0, b"", [])
-        return cls(request_id, use.value, len(hashes[0]), b"".join(hashes), ranges)
 
 
 @attrs.define

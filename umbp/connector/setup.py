@@ -37,10 +37,9 @@ from umbp.connector.overlap.engine import (
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.report_files import BoundedLines, ReportFiles, write_whole
 from umbp.connector.scheduler.admission_options import AdmissionOptions
+from umbp.connector.scheduler.lazy import pin_budget
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.rates import StepTimes
-from umbp.connector.scheduler.retention.lazy import pin_budget
-from umbp.connector.scheduler.retention.policy import PoolBlocks
 from umbp.connector.scheduler.reusable import ReusableKv
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.start.config import ConnectorConfig
@@ -59,6 +58,7 @@ from umbp.connector.worker.parts import WorkerParts
 from umbp.errors import ConfigError
 from umbp.fsm import Core, CoreLimits
 from umbp.keys import KeySpace
+from umbp.retention.engine import PoolBlocks
 from umbp.trace.recorder import ObservedCore, TraceFile
 from umbp.trace.spans import SpanLog
 
@@ -115,7 +115,6 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         # A pool that can be exclusive is in the worker, where a store that hangs stops the engine.
         least_store_blocks=least_store_blocks(vllm_config, kv_cache_config),
         pin_budget=budget or (kv_cache_config.num_blocks if pool.exclusive else 0),
-        pool_blocks=pool.exclusive,
     )
     lookups = None
     if options.enable_lookup:

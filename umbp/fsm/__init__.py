@@ -11,10 +11,13 @@ from umbp.fsm.commands import Compute as Compute
 from umbp.fsm.commands import Delay as Delay
 from umbp.fsm.commands import DropLookup as DropLookup
 from umbp.fsm.commands import Load as Load
-from umbp.fsm.commands import Occasion as Occasion
+from umbp.fsm.commands import NotePhase as NotePhase
+from umbp.fsm.commands import NoteReset as NoteReset
+from umbp.fsm.commands import NoteTransfer as NoteTransfer
+from umbp.fsm.commands import Notice as Notice
+from umbp.fsm.commands import Phase as Phase
 from umbp.fsm.commands import PinBlocks as PinBlocks
 from umbp.fsm.commands import PinObjects as PinObjects
-from umbp.fsm.commands import RefreshPrefix as RefreshPrefix
 from umbp.fsm.commands import ReleasePins as ReleasePins
 from umbp.fsm.commands import StartLoad as StartLoad
 from umbp.fsm.commands import StartLookup as StartLookup
@@ -30,7 +33,6 @@ from umbp.fsm.events import BoundaryOffered as BoundaryOffered
 from umbp.fsm.events import ComputeAdmitted as ComputeAdmitted
 from umbp.fsm.events import EpochRaised as EpochRaised
 from umbp.fsm.events import Event as Event
-from umbp.fsm.events import HoldNarrowed as HoldNarrowed
 from umbp.fsm.events import KvRejected as KvRejected
 from umbp.fsm.events import LeaseExtended as LeaseExtended
 from umbp.fsm.events import LeaseSent as LeaseSent
@@ -51,7 +53,6 @@ from umbp.fsm.events import RankSucceeded as RankSucceeded
 from umbp.fsm.events import RequestArrived as RequestArrived
 from umbp.fsm.events import RequestFinished as RequestFinished
 from umbp.fsm.events import ReuseNeared as ReuseNeared
-from umbp.fsm.events import StepPlanned as StepPlanned
 from umbp.fsm.events import StorePostponed as StorePostponed
 from umbp.fsm.events import StoreResumed as StoreResumed
 from umbp.fsm.events import StoreWithdrawn as StoreWithdrawn

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from umbp.fsm import commands, events
+from umbp.fsm.commands import NotePhase, Phase
 from umbp.fsm.lease import LoadMode, TransferLease
 from umbp.fsm.limits import PATIENCE_S
 from umbp.fsm.request import ObjectPin, RequestContext, Wait
@@ -22,13 +23,15 @@ _SHARED_LOAD: Final = Wait.SHARED_LOAD
 _LOOKUP_LIMIT: Final = Wait.LOOKUP_LIMIT
 _LORA_SLOT: Final = Wait.LORA_SLOT
 _STORE: Final = Wait.STORE
+_WAITING: Final = Phase.WAITING
+_ADMITTED: Final = Phase.ADMITTED
 _FOR_BLOCKS: Final = (Wait.RESERVED, Wait.STORE)
 
 
 def enqueue(core: "Core", request: RequestContext, event: events.RequestArrived) -> None:
-    """Marks a request as new, records its LoRA adapter, and queues it for a hold."""
+    """Marks a request as new, and records its LoRA adapter."""
     request.is_new, request.adapter = True, event.adapter
-    core.refreshes.enqueue(request, event.tokens, event.priority)
+    core.emit(NotePhase(request, _WAITING, event.tokens, event.priority))
 
 
 def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) -> None:
@@ -108,13 +111,18 @@ def _pin_of(event: events.ObjectsPinned, *, in_step: bool) -> ObjectPin | None:
     return ObjectPin(event.pin_id, event.copy_s, event.hide_s, in_step) if event.pin_id else None
 
 
-def leave_queue(core: "Core", request: RequestContext, _: object = None) -> None:
-    """Ends a request's wait and its reservation of free blocks. It gets no new hold."""
+def grant_blocks(core: "Core", request: RequestContext, _: object = None) -> None:
+    """Takes a request that has got blocks out of the queue."""
+    leave_queue(core, request)
+    core.emit(NotePhase(request, _ADMITTED))
+
+
+def leave_queue(core: "Core", request: RequestContext) -> None:
+    """Ends a request's wait and its reservation of free blocks."""
     _end_reservation(core, request)
     request.wait = request.joined = request.object_pin = None
     request.is_parked = False
     request.offered_free_blocks = -1
-    core.refreshes.dequeue(request)
 
 
 def park(core: "Core", request: RequestContext, event: events.OtherLoadAdmitted) -> None:

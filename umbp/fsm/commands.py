@@ -118,39 +118,51 @@ class ReleasePins:
     lease: TransferLease
 
 
-class Occasion(enum.Enum):
-    """Why the core refreshes a request's prefix."""
+class Phase(enum.Enum):
+    """How far a request has come, as far as it matters for what the pool should keep."""
 
     WAITING = "waiting"
-    """The request is near the front of the queue. The pool should evict its prefix last, until
-    ``RELEASED``. This is a *hold*."""
-    RENEWED = "renewed"
-    """The request still waits. Without a renewal, an LRU pool would age its prefix, and a server
-    would end its hold."""
-    ADVANCED = "advanced"
-    """Like ``WAITING`` or ``RENEWED``, but the request will start before those held so far."""
-    RELEASED = "released"
+    """It has arrived, or was preempted."""
+    ADMITTED = "admitted"
+    """It has got blocks, and may have to load first."""
     STARTED = "started"
-    RUNNING = "running"
-    """The request has run for so long that the pool might evict the prefix."""
+    """It computes."""
+    OUTDATED = "outdated"
+    """It computes, but is from before the last reset. Its keys must not reach the pool."""
     ENDED = "ended"
-    """The request has ended, and so have all its transfers."""
+    """The engine has dropped it while it had blocks."""
+    ABORTED = "aborted"
+    """The engine has dropped it while it had none."""
+    DRAINED = "drained"
+    """Its last transfer has ended, too. A request from before the last reset has no such phase."""
+
+    __hash__ = object.__hash__
 
 
 @value(eq=False)
-class RefreshPrefix:
-    """Tell the backend that a request uses its prefix. No rank has to report a result.
-
-    If the pool lacks blocks of the prefix, pass ``LossFound``.
-    """
+class NotePhase:
+    """Tell retention of a request's new phase. Only ``WAITING`` has the last two fields."""
 
     request: RequestContext
-    occasion: Occasion
+    phase: Phase
+    tokens: int = 0
+    priority: int = 0
 
-    @property
-    def has_ended(self) -> bool:
-        return self.occasion is Occasion.ENDED
 
+@value(eq=False)
+class NoteTransfer:
+    """Tell retention that a transfer has ended, and has released its blocks."""
+
+    lease: TransferLease
+
+
+@value(eq=False)
+class NoteReset:
+    """Tell retention that a new epoch hides all objects of the pool."""
+
+
+Notice: TypeAlias = NotePhase | NoteTransfer | NoteReset
+"""The commands for ``umbp.retention``. They only repeat events, so no trace has them."""
 
 Verdict: TypeAlias = Delay | Compute | Load
 """The core's decision on ``AdmissionAsked``. It is the last command."""
@@ -158,7 +170,7 @@ Verdict: TypeAlias = Delay | Compute | Load
 Command: TypeAlias = (
     Verdict
     | PinObjects
-    | RefreshPrefix
+    | Notice
     | StartLookup
     | DropLookup
     | StartLoad

@@ -20,8 +20,10 @@ from umbp.fsm.deadlines import DeadlineQueue
 from umbp.fsm.lease import LeaseKind, LeaseState, PostponedStore, TransferLease
 from umbp.fsm.limits import CoreLimits
 from umbp.fsm.quarantine import Quarantine
-from umbp.fsm.refreshes import Refreshes
+from umbp.fsm.queue_pass import QueuePass
 from umbp.fsm.request import RequestContext, RequestState
+from umbp.fsm.steps import Steps
+from umbp.fsm.store_queue import StoreQueue
 from umbp.fsm.store_rules import StoreRules
 from umbp.fsm.table import (
     LEASE_DEADLINES,
@@ -101,6 +103,9 @@ class Core(StoreRules):
         pinned_blocks: Number of blocks that open leases pin. A block counts once for each lease.
         stores_keep_up: Stores beyond the limit on pins may wait with their pins (``StoreQueue``).
         local_cache_is_stale: The engine's own cache may hold KV from before the last reset.
+        steps: The steps under way, and the transfers that wait for them.
+        store_queue: Which of the waiting stores may run.
+        queue: The engine's pass through its waiting requests in the present step.
         emit: Adds a command to the list that the current call returns.
     """
 
@@ -121,7 +126,7 @@ class Core(StoreRules):
         self.quarantine = Quarantine(limits.quarantine_s)
         self.deadlines: DeadlineQueue[RequestContext | TransferLease] = DeadlineQueue()
         self.pinned_blocks = 0
-        self.stores_keep_up = False
+        self.stores_keep_up = True
         self.sync_loads = 0
         self.local_cache_is_stale = False
         self.now_s = 0.0
@@ -133,15 +138,15 @@ class Core(StoreRules):
         self._out: Commands = []
         self.emit: Callable[[commands.Command], None] = self._out.append
         self.next_id: Callable[[], int] = itertools.count(1).__next__
-        self.refreshes = Refreshes(limits, self.emit)
+        self.steps: Steps[Any] = Steps()
+        self.store_queue = StoreQueue(self)
+        self.queue = QueuePass(self)
         self._handlers: dict[type[Any], Callable[[Any], None]] = {
             events.RequestArrived: self._on_lookup_asked,
             events.AdmissionAsked: self._on_request_event,
             events.ObjectsPinned: self._on_request_event,
             events.BlocksGranted: self._on_request_event,
             events.OtherLoadAdmitted: self._on_request_event,
-            events.StepPlanned: self._on_step_planned,
-            events.HoldNarrowed: self._on_hold_narrowed,
             events.StorePostponed: self._on_request_event,
             events.StoreResumed: self._on_store_resumed,
             events.LookupAsked: self._on_lookup_asked,
@@ -346,15 +351,6 @@ class Core(StoreRules):
         self._fire(lease, event)
         self.leases[lease.job_id] = lease
 
-    def _on_step_planned(self, event: events.StepPlanned) -> None:
-        self.refreshes.give_due(self.now_s, event.keys_per_unit, has_transfers=bool(self.leases))
-
-    def _on_hold_narrowed(self, event: events.HoldNarrowed) -> None:
-        request = self.requests.get(event.request_id)
-        if request is None or request not in self.refreshes.held:
-            raise UsageError(f"request {event.request_id} has no hold")
-        self.refreshes.count_keys(request, event.keys)
-
     def _on_store_resumed(self, event: events.StoreResumed) -> None:
         if not self.postponed:
             raise UsageError("no store is postponed")
@@ -463,7 +459,7 @@ class Core(StoreRules):
         self.counters.declined_stale_epoch += len(self.filling)
         self.filling.clear()
         self.quarantine.clear()
-        self.refreshes.end_epoch()
+        self.emit(commands.NoteReset())
         while self.postponed:
             self._end_postponed()
         for request in self.requests.values():

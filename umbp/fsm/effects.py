@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from umbp.errors import UsageError
 from umbp.fsm import admission, commands, events
+from umbp.fsm.commands import NotePhase, NoteTransfer, Phase
 from umbp.fsm.lease import LeaseKind, LeasePart, LoadMode, PostponedStore, TransferLease
 from umbp.fsm.request import NOT_ADMITTED, RequestContext, RequestState, Wait
 from umbp.fsm.store_rules import POSTPONED_MAX
@@ -23,6 +24,9 @@ _LOADING: Final = RequestState.LOADING
 _RUNNING: Final = RequestState.RUNNING
 _LOAD: Final = LeaseKind.LOAD
 _STORE: Final = LeaseKind.STORE
+_STARTED: Final = Phase.STARTED
+_ENDED: Final = Phase.ENDED
+_DRAINED: Final = Phase.DRAINED
 _LOOKUP_WAITS: Final = (Wait.LOOKUP, Wait.LOOKUP_AGAIN)
 
 
@@ -135,7 +139,7 @@ def start_load(core: "Core", request: RequestContext, event: events.LoadAdmitted
     lease = _open_lease(core, request, _LOAD, event)
     lease.synchronous, lease.object_pin = event.synchronous, request.object_pin
     core.loads[lease.job_id] = lease
-    admission.leave_queue(core, request)
+    admission.grant_blocks(core, request)
     request.load_job_id = lease.job_id
     request.hit = None
     request.planned_tokens = event.end_tokens
@@ -207,7 +211,7 @@ def _count_blocks(parts: Sequence[LeasePart], owner: RequestContext | TransferLe
 def start_compute(core: "Core", request: RequestContext, event: events.ComputeAdmitted) -> None:
     """Records that the engine computes a request, and sets the token range that it may store.
 
-    It drops an open lookup. For a request that starts, it ends the hold and refreshes the prefix.
+    It drops an open lookup.
     """
     _drop_lookup(core, request)
     request.hit = None
@@ -221,7 +225,7 @@ def start_compute(core: "Core", request: RequestContext, event: events.ComputeAd
     if request.state is not _RUNNING:
         # In state RUNNING, these tokens come from the request's own load.
         _skip_stores_if_stale(core, request, event.computed_tokens)
-        _refresh_started(core, request)
+        _note_started(core, request)
     core.note_filling(request)
 
 
@@ -236,16 +240,14 @@ def reject_kv(core: "Core", request: RequestContext, event: events.KvRejected) -
         core.note_filling(request)
 
 
-def _refresh_started(core: "Core", request: RequestContext) -> None:
-    core.refreshes.release(request)
-    if core.limits.refreshes and request.epoch == core.epoch:
-        core.refreshes.refresh(request, commands.Occasion.STARTED, core.now_s)
+def _note_started(core: "Core", request: RequestContext) -> None:
+    core.emit(NotePhase(request, _STARTED if request.epoch == core.epoch else Phase.OUTDATED))
 
 
-def refresh_ended(core: "Core", request: RequestContext, _: events.LeasesDrained) -> None:
-    """Emits a last refresh of an ended request's prefix, if refreshes are on and no reset came."""
-    if core.limits.refreshes and request.epoch == core.epoch:
-        core.emit(commands.RefreshPrefix(request, commands.Occasion.ENDED))
+def note_drained(core: "Core", request: RequestContext, _: events.LeasesDrained) -> None:
+    """Tells retention that an ended request's stores have ended, unless a reset has hidden them."""
+    if request.epoch == core.epoch:
+        core.emit(NotePhase(request, _DRAINED))
 
 
 def _skip_stores_if_stale(core: "Core", request: RequestContext, local_tokens: int) -> None:
@@ -317,20 +319,17 @@ def resume_store(core: "Core", lease: TransferLease, event: events.StoreResumed)
 
 
 def finish_load(core: "Core", request: RequestContext, event: events.LoadSettled) -> None:
-    """Closes a request's successful load, lets the request run, and refreshes its prefix."""
+    """Closes a request's successful load, and lets the request run."""
     request.open_leases -= 1
     run_ahead(core, request, event)
 
 
 def run_ahead(core: "Core", request: RequestContext, _: Any) -> None:
-    """Ends a request's wait for its load, whose last bytes may still arrive.
-
-    The request may now store. Its hold ends, and its prefix is refreshed.
-    """
+    """Ends a request's wait for its load, whose last bytes may still arrive. It may now store."""
     request.load_job_id = None
     core.note_filling(request)
     request.wait = Wait.ROOM if request.is_parked else None
-    _refresh_started(core, request)
+    _note_started(core, request)
 
 
 def fail_load(core: "Core", request: RequestContext, event: events.LoadFailed) -> None:
@@ -356,13 +355,11 @@ def fail_sync_load(_core: "Core", request: RequestContext, _: events.SyncLoadFai
 
 
 def preempt(core: "Core", request: RequestContext, event: Any) -> None:
-    """Ends a preempted request's run, and queues it again for a hold. Open transfers continue."""
+    """Ends a preempted request's run. Open transfers continue."""
     request.load_job_id = None
     request.wait = Wait.TURN
     tokens = event.tokens if isinstance(event, events.Preempted) else 0
-    if not core.limits.orders_holds:
-        core.refreshes.forget(request, has_run=False)
-    core.refreshes.enqueue(request, tokens or request.planned_tokens)
+    core.emit(NotePhase(request, Phase.WAITING, tokens or request.planned_tokens))
     core.filling.pop(request.request_id, None)
     core.counters.preemptions += 1
 
@@ -373,7 +370,7 @@ def close_lease(_core: "Core", request: RequestContext, _: events.LeaseClosed) -
 
 
 def finish_request(core: "Core", request: RequestContext, event: events.RequestFinished) -> None:
-    """Drops an ended request with its lookup, hold and reservation. Open transfers continue.
+    """Drops an ended request with its lookup and reservation. Open transfers continue.
 
     If ``event.source`` is set, they use it instead of the engine's request object.
     """
@@ -390,8 +387,7 @@ def _drop_request(core: "Core", request: RequestContext) -> None:
     if request.load is not None:
         request.load.is_orphan = True
     admission.leave_queue(core, request)
-    core.refreshes.forget(request, has_run=request.is_admitted)
-    core.refreshes.release(request)
+    core.emit(NotePhase(request, _ENDED if request.is_admitted else Phase.ABORTED))
     core.filling.pop(request.request_id, None)
     del core.requests[request.request_id]
 
@@ -509,7 +505,7 @@ def fail_lease(core: "Core", lease: TransferLease, _: events.SomeRankFailed) -> 
 
 
 def release_lease(core: "Core", lease: TransferLease, _: events.LeaseReleased) -> None:
-    """Unpins an ended transfer's blocks, and counts them. A failed load may stop all stores.
+    """Unpins an ended transfer's blocks. A failed load may stop all stores.
 
     Other requests may already share the blocks of a failed load if the load was synchronous, or if
     vLLM was told that the load had succeeded. These blocks have wrong KV. To keep wrong KV out of
@@ -518,13 +514,10 @@ def release_lease(core: "Core", lease: TransferLease, _: events.LeaseReleased) -
     if core.store_waits and lease.is_deferred:
         core.store_waits = 0
     core.loads.pop(lease.job_id, None)
-    if not lease.is_refill:  # In a small pool, refills and refreshes would cause each other.
-        core.refreshes.moved_blocks += lease.block_count
-    if lease.kind is _STORE:
-        core.refreshes.count_store(lease.block_count)
     if lease.pins_blocks:
         core.pinned_blocks -= lease.block_count
         core.emit(commands.ReleasePins(lease))
+    core.emit(NoteTransfer(lease))
     if lease.synchronous:
         core.sync_loads -= 1
     if lease.failed_after_success or (lease.synchronous and lease.failed):

@@ -53,6 +53,9 @@ class AdmissionAsked:
         has_slow_load: A parked request's load has outlasted ``PATIENCE_S`` and a step.
         is_idle: Besides, no request runs. So any with nothing to load may start.
         others_blocks: The free blocks that another connector's loading requests need to start.
+        awaits_weights: The workers have yet to report on their check of the weights.
+        awaits_epoch: Another engine has reset the pool, or may have.
+        awaits_pins: A running request lacks room, and a transfer will soon free blocks.
     """
 
     request_id: str
@@ -74,6 +77,9 @@ class AdmissionAsked:
     has_slow_load: bool = False
     is_idle: bool = False
     others_blocks: int = 0
+    awaits_weights: bool = False
+    awaits_epoch: bool = False
+    awaits_pins: bool = False
 
 
 @value(eq=False)
@@ -109,30 +115,6 @@ class OtherLoadAdmitted:
 
     request_id: str
     missing_blocks: int = 0
-
-
-@value(eq=False)
-class StepPlanned:
-    """The engine has planned a step, so the core emits the refreshes that are due.
-
-    The connector gives this event only while ``Refreshes.are_due``.
-
-    Attributes:
-        keys_per_unit: Keys that a refresh names for each hash block. 0 in traces before 0.14.
-    """
-
-    keys_per_unit: float = 0.0
-
-
-@value(eq=False)
-class HoldNarrowed:
-    """Workers have reported what the pool has of a waiting request's prefix.
-
-    ``keys`` is how many keys the next renewal of the request's hold names.
-    """
-
-    request_id: str
-    keys: int
 
 
 @value(eq=False)
@@ -505,8 +487,6 @@ Event: TypeAlias = (
     | ObjectsPinned
     | BlocksGranted
     | OtherLoadAdmitted
-    | StepPlanned
-    | HoldNarrowed
     | LookupAsked
     | LookupAnswered
     | LoadAdmitted

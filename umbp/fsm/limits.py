@@ -34,11 +34,6 @@ class CoreLimits:
         open_leases_max: No store begins while this many transfers are open.
         pinned_blocks_max: No store is sent if running transfers would pin more blocks than this.
         lazy_blocks_max: Like ``pinned_blocks_max``, but for deferred stores. 0: no lazy offload.
-        refreshes: Whether the core gives the command ``RefreshPrefix``.
-        refresh_blocks: A running request is refreshed when transfers have moved this many blocks.
-        refresh_s: It is also refreshed after this time, because other engines may fill the pool.
-        renews_holds: Whether waiting requests are refreshed again. Old traces lack these commands.
-        orders_holds: Whether a preempted request keeps its turn. In old traces, it comes last.
         store_wait_s: How long a request waits for the store of blocks that it would overwrite.
     """
 
@@ -54,9 +49,4 @@ class CoreLimits:
     open_leases_max: int = attrs.field(default=4096, validator=_positive)
     pinned_blocks_max: int = attrs.field(default=1 << 40, validator=_positive)
     lazy_blocks_max: int = attrs.field(default=0, validator=attrs.validators.ge(0))
-    refreshes: bool = False
-    refresh_blocks: int = attrs.field(default=1 << 40, validator=_positive)
-    refresh_s: float = attrs.field(default=30.0, validator=_positive)
     store_wait_s: float = attrs.field(default=1.0, validator=_positive)
-    renews_holds: bool = False
-    orders_holds: bool = False

@@ -15,23 +15,27 @@ on ``AdmissionAsked`` alone, so a trace can replay it.
 import itertools
 import math
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import attrs
 
 from umbp.fsm.admission import may_pin
 from umbp.fsm.commands import Delay
-from umbp.fsm.core import Core
 from umbp.fsm.events import AdmissionAsked
 from umbp.fsm.limits import PATIENCE_S
 from umbp.fsm.lora_slots import LoraSlots
 from umbp.fsm.request import RequestContext, Wait
 from umbp.fsm.waits import TESTED_ROWS, WAITS, Fact, reserve_of, wait_of
+from umbp.fsm.weight_checks import WeightChecks
+
+if TYPE_CHECKING:
+    from umbp.fsm.core import Core
 
 # Before Python 3.12, access to the members of an enum is slow.
 _ROOM: Final = Wait.ROOM
 _FOR_LOAD: Final = (Wait.LOAD, Wait.OTHER_LOAD)
 _KEEP_A_SEQ_SLOT: Final = (Wait.LOOKUP, Wait.SHARED_LOAD, Wait.GPU_HIT)
+_IN_QUEUE: Final = Fact.QUEUE
 _HIT: Final = Fact.HIT
 _GPU_BLOCKS: Final = Fact.GPU_BLOCKS
 _UNSTORED: Final = Fact.UNSTORED
@@ -65,22 +69,27 @@ class Inquiry:
     hit: int | None = None
 
 
+Gatherers: TypeAlias = Mapping[Fact, Callable[[Inquiry], None]]
+"""The connector's function for each fact but ``QUEUE``, and maybe ``GPU_BLOCKS`` or ``OVERLAP``."""
+
+
 class QueuePass:
     """Follows a step's pass through the waiting queue, and gathers facts about each request.
 
-    ``gatherers`` lacks ``QUEUE``, which is known here. It may lack ``GPU_BLOCKS`` and ``OVERLAP``.
+    A wait that concerns the whole engine *closes* the queue: no request starts in the rest of the
+    step.
 
     Attributes:
-        is_closed: No request may start in this step.
+        weight_checks: When the workers check their weights.
         delayed: The requests that the core has made wait in the last step.
         passed: Those that the engine has passed over in this step for a lookup or for another
             request's load. They need a sequence slot as soon as that ends.
         slots: Who may use the engine's LoRA slots.
     """
 
-    def __init__(self, core: Core, gatherers: Mapping[Fact, Callable[[Inquiry], None]]) -> None:
+    def __init__(self, core: "Core") -> None:
         self._core = core
-        self._gatherers = {**gatherers, Fact.QUEUE: self._gather_queue}
+        self.weight_checks = WeightChecks(core.steps)
         rows = [row for _, row, _ in TESTED_ROWS]
         # A row without facts may hold at any time, so then something always matters.
         self._always: Facts = () if all(row.needs for row in rows) else _QUEUE
@@ -90,7 +99,7 @@ class QueuePass:
         self._confirmed = [
             (at, row.confirmed_by) for at, row in enumerate(rows) if row.confirmed_by
         ]
-        self.is_closed = False
+        self._closed_by: Wait | None = None
         self.delayed: set[RequestContext] = set()
         self._delaying: set[RequestContext] = set()
         self.passed: list[RequestContext] = []
@@ -108,11 +117,29 @@ class QueuePass:
         # The circumstances in which a costly fact last confirmed a wait, and the free blocks then.
         self._confirmed_in: tuple[object, int] = (None, 0)
 
+    def await_weights(self, *, are_watched: bool) -> bool:
+        """Closes the queue if the workers must check their weights first, and returns whether.
+
+        Call this whenever the engine asks about a request. Workers without a model check nothing,
+        and then ``are_watched`` is False.
+        """
+        if must_wait := self.weight_checks.must_wait() and are_watched:
+            self._closed_by = Wait.WEIGHTS
+        return must_wait
+
+    def await_epoch(self) -> None:
+        """Closes the queue, because a hit may be from before a reset by another engine."""
+        self._closed_by = Wait.EPOCH
+
+    def await_pins(self) -> None:
+        """Closes the queue, so that a running request gets the blocks that a transfer frees."""
+        self._closed_by = Wait.PINS
+
     def _may_matter(self, request: RequestContext) -> tuple[Facts, Facts]:
         """Returns two tuples of facts that may make a request wait: before and after its lookup."""
         core, before = self._core, self._always
         after: Facts = ()
-        if self.is_closed or (self._first is not None and self._first is not request):
+        if self._closed_by is not None or (self._first is not None and self._first is not request):
             before = _QUEUE
         if request.adapter is not None:
             before += _ADAPTER
@@ -149,21 +176,21 @@ class QueuePass:
         found = self._core.hit_tokens(request.request_id, local_tokens, now_s)
         return found if isinstance(found, int) else None
 
-    def gather(self, inquiry: Inquiry, *, has_unstored: bool) -> None:
+    def gather(self, inquiry: Inquiry, gatherers: Gatherers, *, has_unstored: bool) -> None:
         """Fills ``inquiry`` with the facts that decide if its request waits, computes or loads.
 
         It may start a lookup, and skips facts that cannot matter. With ``has_unstored``, it also
         checks whether the request would overwrite free blocks that are not stored yet.
         """
-        core, gatherers, rows = self._core, self._gatherers, TESTED_ROWS
+        core, rows = self._core, TESTED_ROWS
         request, facts = inquiry.request, inquiry.facts
         facts.skipped, self._question_id = self._skipped, request.question_id
         if self._has_slow_load:
-            facts.has_slow_load, facts.is_idle = True, self._is_idle and not self.is_closed
+            facts.has_slow_load, facts.is_idle = True, self._is_idle and self._closed_by is None
         before, after = self._may_matter(request)
         if before:
             for fact in before:
-                gatherers[fact](inquiry)
+                (self._gather_queue if fact is _IN_QUEUE else gatherers[fact])(inquiry)
             wait = wait_of(core, request, facts, None, rows[: self._lookup_at])
             # A request that may look ahead counts as behind only from here on.
             facts.is_behind |= facts.is_behind_lookup
@@ -218,9 +245,14 @@ class QueuePass:
         return request.wait is wait and now == then and facts.free_blocks <= free_blocks
 
     def _gather_queue(self, inquiry: Inquiry) -> None:
-        if self.is_closed or self._first not in (None, inquiry.request):
-            looks_ahead = (self._looks_ahead or self._is_idle) and not self.is_closed
-            inquiry.facts.is_behind, inquiry.facts.is_behind_lookup = not looks_ahead, looks_ahead
+        facts = inquiry.facts
+        if (closed_by := self._closed_by) is not None:
+            facts.awaits_weights = closed_by is Wait.WEIGHTS
+            facts.awaits_epoch = closed_by is Wait.EPOCH
+            facts.awaits_pins = closed_by is Wait.PINS
+        elif self._first not in (None, inquiry.request):
+            looks_ahead = self._looks_ahead or self._is_idle
+            facts.is_behind, facts.is_behind_lookup = not looks_ahead, looks_ahead
 
     def note(self, delay: Delay) -> None:
         """Records that a request waits in this step, and whether later requests may pass it."""
@@ -234,17 +266,17 @@ class QueuePass:
 
     def end(self) -> None:
         """Ends this step's pass: publishes its waiting requests in ``delayed``, and starts anew."""
-        self._first, self._looks_ahead, self._skipped, self.is_closed = None, False, 0, False
+        self._first, self._looks_ahead, self._skipped, self._closed_by = None, False, 0, None
         if self.delayed or self._delaying:
             self.delayed, self._delaying, self.passed = self._delaying, set(), []
 
-    def watch_loads(self, heard_s: float, now_s: float, *, runs_requests: bool) -> None:
+    def watch_loads(self, now_s: float, *, runs_requests: bool) -> None:
         """Records whether a load is slow, and whether the engine is idle behind it.
 
-        Call this after ``end``. A load is slow if it was due before ``heard_s``, the time up to
-        which all results are known. With ``runs_requests``, the engine is not idle.
+        Call this after ``end``. A load is slow if it was due before the time up to which all
+        results are known. With ``runs_requests``, the engine is not idle.
         """
-        core = self._core
+        core, heard_s = self._core, self._core.steps.heard_s
         if self._is_idle and not runs_requests and not core.asked_blocks:
             # The whole queue costs time, which the threads that copy may need.
             self._searched_s = now_s

@@ -50,6 +50,9 @@ class Wait(enum.Enum):
     ``PLACE`` is the wait for a sequence slot: one of the ``max_num_seqs`` requests of the batch.
     """
 
+    WEIGHTS = "weights"
+    EPOCH = "epoch"
+    PINS = "pins"
     TURN = "turn"
     ADAPTER = "adapter"
     GPU_HIT = "gpu_hit"

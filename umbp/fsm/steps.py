@@ -95,10 +95,29 @@ class Steps(Generic[SourceT]):
         self.has_lost_step |= was_cut
         return was_cut
 
+    def end_planning(self) -> None:
+        """Records that the engine has planned a step to its end, so the step is not lost."""
+        self.is_planning = False
+
+    def recover(self) -> None:
+        """Lets stores start again, because the engine has no KV left that builds on a lost step."""
+        self.has_lost_step = False
+
     def add(self, lease: TransferLease, step: int | None = None) -> None:
         """Queues a transfer. ``step`` is the last that may write its blocks; None: the next one."""
         lease.step = self.number if step is None else step
         self.unsent.append(lease)
+
+    def last_writer(self, *, has_state: bool, frees_wait: bool) -> int:
+        """Returns the number of the last step that may write a block that is free now.
+
+        A deferred store must wait for that step. Its own record cannot tell the step, because vLLM
+        may have filled the block again, for the same hash. With ``frees_wait``, vLLM frees a block
+        only after the last step that uses it has run.
+        """
+        if has_state:
+            return self.number  # vLLM frees the copy of a state before the step makes it.
+        return self.oldest - 1 if frees_wait else self.number - 1
 
     def take_ready(self, *, computes: bool, blocks: int | None = None) -> list[TransferLease]:
         """Removes and returns the queued transfers that may go to the workers with the next step.
@@ -124,12 +143,13 @@ class Steps(Generic[SourceT]):
 
     def plan(
         self, source: SourceT, sent: Sequence[TransferLease], now_s: float, *, tokens: int
-    ) -> None:
+    ) -> PlannedStep[SourceT]:
         """Adds the step just planned, with the transfers ``sent`` in it, to ``under_way``."""
         if self._resent:
             sent, self._resent = [*self._resent, *sent], []
-        self.under_way.append(PlannedStep(self.number, now_s, tokens, sent, source))
+        self.under_way.append(step := PlannedStep(self.number, now_s, tokens, sent, source))
         self.number += 1
+        return step
 
     def receive(self, now_s: float) -> PlannedStep[SourceT]:
         """Removes and returns the oldest step, whose output has reached the scheduler.

@@ -9,13 +9,14 @@ not wait for a pool that is slower than itself.
 """
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
-from umbp.fsm.core import Core
 from umbp.fsm.events import StoreWithdrawn
 from umbp.fsm.lease import LeaseKind, LeaseState, TransferLease
 from umbp.fsm.limits import PATIENCE_S
-from umbp.fsm.steps import Steps
+
+if TYPE_CHECKING:
+    from umbp.fsm.core import Core
 
 _STORE: Final = LeaseKind.STORE
 _SUBMITTED: Final = LeaseState.SUBMITTED
@@ -24,21 +25,23 @@ _SUBMITTED: Final = LeaseState.SUBMITTED
 class StoreQueue:
     """Limits the blocks that running stores pin, and withdraws waiting stores while copies lag.
 
-    It times the oldest running store, and sets ``Core.stores_keep_up``.
+    It times the oldest running store, and sets ``Core.stores_keep_up``. The limit rests while a
+    pause waits for all stores (``is_flushing``).
 
     Attributes:
         is_limited: False at a shutdown, when no request needs the blocks.
-        is_flushing: The limit rests, because a pause waits for all stores.
     """
 
-    def __init__(self, core: Core, steps: Steps[Any]) -> None:
-        self._core, self._steps = core, steps
+    def __init__(self, core: "Core") -> None:
+        self._core, self._steps = core, core.steps
         self._oldest: TransferLease | None = None
         self._is_late = False
-        self.is_limited, self.is_flushing = True, False
-        core.stores_keep_up = True
+        self.is_limited = True
 
-    def watch(self) -> Iterator[StoreWithdrawn]:
+    def lift_limit(self) -> None:
+        self.is_limited = False
+
+    def watch(self, *, is_flushing: bool) -> Iterator[StoreWithdrawn]:
         """Sets ``Core.stores_keep_up``. If copies lag, yields events that postpone unsent stores.
 
         It takes the newest stores first, until the pinned blocks fit the limit. Call this before a
@@ -56,22 +59,22 @@ class StoreQueue:
             computing_s = min(units * limits.hash_tokens * steps.token_s, limits.store_wait_s)
             if steps.heard_s > oldest.delivered_s + PATIENCE_S + computing_s:
                 self._is_late, core.stores_keep_up = True, False
-        if not core.stores_keep_up and self._excess() > 0:
+        if not core.stores_keep_up and self._excess(is_flushing) > 0:
             # The engine reuses blocks in this order, and the end of a prefix is worth the least.
             for lease in reversed(self._waiting()):
-                if self._excess() > 0:
+                if self._excess(is_flushing) > 0:
                     yield StoreWithdrawn(lease.job_id, is_postponed=True)
 
-    def sendable_blocks(self) -> int | None:
+    def sendable_blocks(self, *, is_flushing: bool) -> int | None:
         """Returns how many blocks of waiting stores the pin limit lets a step send. None: all."""
-        if (excess := self._excess()) <= 0:
+        if (excess := self._excess(is_flushing)) <= 0:
             return None
         counts = [lease.block_count for lease in self._waiting()]
         # One store may always run, because loads may pin blocks for long.
         return max(sum(counts) - excess, 0 if self._running() else sum(counts[:1]))
 
-    def _excess(self) -> int:
-        core, is_limited = self._core, self.is_limited and not self.is_flushing
+    def _excess(self, is_flushing: bool) -> int:
+        core, is_limited = self._core, self.is_limited and not is_flushing
         return core.pinned_blocks - core.limits.pinned_blocks_max if is_limited else 0
 
     def _waiting(self) -> list[TransferLease]:

@@ -163,6 +163,11 @@ class StoreRules:
             and request.planned_tokens <= request.store_end_tokens
         )
 
+    def refill_tokens(self, request: RequestContext) -> int:
+        """Returns how many first tokens of a request may be stored again, even after its end."""
+        is_barred = request.skips_stores or request.epoch != self.epoch
+        return 0 if is_barred else request.store_end_tokens
+
     def _pins_max(self) -> int:
         """Returns how many blocks may be pinned in all, with those of a new store.
 

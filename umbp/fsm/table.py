@@ -27,9 +27,8 @@ A request waits for at most one load, and may have any number of stores.
   of its stores is postponed.
 * A deferred store (``BlocksDeferred``) begins when the engine is about to reuse the blocks
   (``ReuseNeared``). Its lease belongs to no request.
-* The core refreshes a request's prefix while it waits, while it runs, and when it is
-  ``FINISHED``. If the pool has lost blocks of it (``LossFound``), a lease without a request stores
-  them again.
+* The core tells ``umbp.retention`` of each request's ``Phase``, and knows nothing of eviction. If
+  the pool has lost blocks (``LossFound``), a lease without a request stores them again.
 
 **No conditions**
 
@@ -102,7 +101,7 @@ REQUEST_TABLE: Final = (
     Row(events.AdmissionAsked, (*NOT_ADMITTED, _P.PREEMPTED), STAY, admission.decide),
     Row(events.ObjectsPinned, (_P.ANSWERED,), STAY, admission.promise_load),
     Row(events.ObjectsPinned, (_P.LOADING,), STAY, admission.start_ahead),
-    Row(events.BlocksGranted, (*NOT_ADMITTED, _P.RUNNING), STAY, admission.leave_queue),
+    Row(events.BlocksGranted, (*NOT_ADMITTED, _P.RUNNING), STAY, admission.grant_blocks),
     Row(events.OtherLoadAdmitted, (_P.ANSWERED,), STAY, admission.park),
     # Looking up. The engine may ask again, because its own hit changes while the request waits. If
     # it asks about an admitted request, it has preempted that request.
@@ -135,7 +134,7 @@ REQUEST_TABLE: Final = (
     Row(events.Forgotten, (_P.QUEUED, _P.ANSWERED, _P.RUNNING, _P.PREEMPTED), _P.STORING,
         effects.forget_request),
     Row(events.StoreExpired, (_P.STORING,), _P.STORING),
-    Row(events.LeasesDrained, (_P.STORING,), _P.FINISHED, effects.refresh_ended),
+    Row(events.LeasesDrained, (_P.STORING,), _P.FINISHED, effects.note_drained),
     # In any state.
     Row(events.LeaseClosed, (*_ALIVE, _P.STORING), STAY, effects.close_lease),
     Row(events.EpochRaised, NOT_ADMITTED, _P.QUEUED, effects.restart_lookup),

@@ -60,7 +60,7 @@ class Fact(enum.Enum):
     Each value names the fields of ``AdmissionAsked`` that carry the fact.
     """
 
-    QUEUE = "is_behind, is_behind_lookup"
+    QUEUE = "is_behind, is_behind_lookup, awaits_weights, awaits_epoch, awaits_pins"
     ADAPTER = "lacks_adapter"
     OPEN_LOADS = "hits_open_load"
     HIT = "none: the core has the lookup's answer"
@@ -206,6 +206,28 @@ def _takes_reserve(
 
 
 WAITS: Final = {
+    # The first three close the queue for the rest of a step. See ``QueuePass``.
+    Wait.WEIGHTS: WaitRow(
+        lambda _core, _request, facts, _hit: facts.awaits_weights,
+        "The workers have checked their weights, at the start or after a reset.",
+        may_pass=False,
+        needs=(Fact.QUEUE,),
+        ends_because="The check takes one step, in which no request starts.",
+    ),
+    Wait.EPOCH: WaitRow(
+        lambda _core, _request, facts, _hit: facts.awaits_epoch,
+        "The epoch file is read, and the engine has followed any reset by another one.",
+        may_pass=False,
+        needs=(Fact.QUEUE,),
+        ends_because="No request waits for a read beyond one second. A reset takes one step.",
+    ),
+    Wait.PINS: WaitRow(
+        lambda _core, _request, facts, _hit: facts.awaits_pins,
+        "The running requests have room, or no transfer will soon free a block for them.",
+        may_pass=False,
+        needs=(Fact.QUEUE,),
+        ends_because="A transfer no longer counts after `timeout_ms`.",
+    ),
     Wait.TURN: WaitRow(
         lambda _core, _request, facts, _hit: facts.is_behind,
         "vLLM reaches the request in its queue.",

@@ -33,10 +33,9 @@ class WeightChecks:
             self._step, self._is_due = self._steps.number, False
         return self._step >= self._steps.oldest
 
-    @property
-    def tells_of_reset(self) -> bool:
-        """Whether the step in planning asks the workers to check their weights after a reset.
+    def tells_of_reset(self, step: int) -> bool:
+        """Returns whether a step asks the workers to check their weights after a reset.
 
         The workers begin the first check themselves.
         """
-        return self._has_reset and self._step == self._steps.number
+        return self._has_reset and self._step == step

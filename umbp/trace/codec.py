@@ -13,6 +13,7 @@ import attrs
 
 from umbp.fsm import (
     AdmissionAsked,
+    CancelTransfer,
     Command,
     Compute,
     Delay,
@@ -21,10 +22,13 @@ from umbp.fsm import (
     LeasePart,
     Load,
     LookupSkipped,
-    Occasion,
+    Notice,
+    PinBlocks,
     PinObjects,
-    RefreshPrefix,
+    ReleasePins,
+    StartLoad,
     StartLookup,
+    StartStore,
 )
 from umbp.fsm.request import BatchShare
 
@@ -71,7 +75,12 @@ def decode_event(line: Mapping[str, Any]) -> Event:
     return kind(**fields)
 
 
-def encode_command(command: Command) -> dict[str, Any]:
+def encode_commands(commands: Iterable[Command]) -> list[dict[str, Any]]:
+    """Returns the JSON of all commands but the notices, which only repeat events."""
+    return [_encode_command(one) for one in commands if not isinstance(one, Notice)]
+
+
+def _encode_command(command: Command) -> dict[str, Any]:
     """Returns the fields that identify a command. Field ``command`` names the command's class."""
     line: dict[str, Any] = {"command": type(command).__name__}
     match command:
@@ -84,14 +93,11 @@ def encode_command(command: Command) -> dict[str, Any]:
             }
         case DropLookup(question_id=question_id):
             line["question_id"] = question_id
-        case RefreshPrefix(occasion=Occasion.STARTED | Occasion.ENDED):
-            # As in format 2, which has no other occasions.
-            line |= {"request_id": command.request.request_id, "has_ended": command.has_ended}
-        case RefreshPrefix() | Delay() | Compute() | Load() | PinObjects():
+        case Delay() | Compute() | Load() | PinObjects():
             fields = attrs.asdict(command, recurse=False)
             line["request_id"] = fields.pop("request").request_id
             line |= {name: getattr(value, "value", value) for name, value in fields.items()}
-        case _:
+        case StartLoad() | StartStore() | PinBlocks() | CancelTransfer() | ReleasePins():
             lease = command.lease
             line |= {
                 "job_id": lease.job_id,

@@ -20,16 +20,16 @@ import attrs
 
 import umbp
 from umbp.fsm import AdmissionAsked, Command, Core, CoreLimits, Event
-from umbp.trace.codec import encode_command, encode_event
+from umbp.trace.codec import encode_commands, encode_event
 from umbp.utils.write_behind import Write, at_once
 
 logger = logging.getLogger(__name__)
 
 Observer: TypeAlias = Callable[[Any, Any, Any, float], None]
 
-FORMAT: Final = 8
-"""The version of the trace format. It rises when a release adds events or limits that earlier
-releases cannot replay."""
+FORMAT: Final = 9
+"""The version of the trace format. It rises when the core reacts to the same events with other
+commands, or has other events or limits."""
 _MODE: Final = 0o600
 _FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
 
@@ -161,7 +161,7 @@ class ObservedCore(Core):
             self._is_inside = False
         # The engine asks about a waiting request in every step, which would fill the trace.
         if before is None or before != self._asked_about(event):
-            file.add(line | {"commands": [encode_command(command) for command in out]})
+            file.add(line | {"commands": encode_commands(out)})
         return out
 
     def _asked_about(self, event: Event) -> tuple[Any, ...] | None:
@@ -178,7 +178,7 @@ class ObservedCore(Core):
         finally:
             self._is_inside = False
         if self._has_fired and self._file is not None:
-            commands = [encode_command(command) for command in out]
+            commands = encode_commands(out)
             self._file.add({"now_s": now_s, "event": "tick", "commands": commands})
         return out
 
@@ -206,6 +206,5 @@ class ObservedCore(Core):
                 "epoch": self.epoch,
                 "last_id": self._last_id,
                 "local_cache_tainted": self.local_cache_is_stale,
-                "priorities": self.refreshes.queue.history(),
             }
         )

@@ -1,18 +1,23 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Replays a trace: gives its events to a new core, and compares the commands with the trace."""
+"""Replays a trace: gives its events to a new core, and compares the commands with the trace.
+
+An earlier format had another core, so its commands are shown, but not compared.
+"""
 
 import itertools
 import json
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, Final
 
 import attrs
 
-from umbp.compat.traces import ShortHeadStarts, current_limits
 from umbp.errors import ConfigError, UmbpError
-from umbp.fsm import Core, CoreLimits, TransferLease
-from umbp.trace.codec import decode_event, encode_command
+from umbp.fsm import Core, CoreLimits, TransferLease, Wait
+from umbp.trace.codec import EVENTS, decode_event, encode_commands
 from umbp.trace.recorder import FORMAT, ObservedCore, Observer
+
+_LIMITS: Final = attrs.fields_dict(CoreLimits).keys()
+_RENAMED: Final = {"unit_tokens": "hash_tokens"}
 
 
 @attrs.frozen
@@ -35,20 +40,23 @@ class Transition:
 
 @attrs.frozen
 class Played:
-    """A replayed line. ``difference`` is empty if the core did the same as in the trace."""
+    """A replayed line. ``difference`` is empty if the core did the same as in the trace.
+
+    It is None if the trace has an earlier format.
+    """
 
     number: int
     now_s: float
     line: Mapping[str, Any]
     transitions: tuple[Transition, ...]
-    difference: str
+    difference: str | None
 
 
 def play(lines: Iterable[str], where: str) -> Iterator[Played]:
     """Replays a trace, and yields each line. ``where`` is the trace's name in error messages."""
     transitions: list[Transition] = []
     has_waits = False  # Before format 3, traces lack the events that change a wait.
-    head_starts = ShortHeadStarts()
+    is_old = False
 
     def observe(subject: Any, event: Any, source: Any, _: float) -> None:
         is_lease = isinstance(subject, TransferLease)
@@ -62,7 +70,7 @@ def play(lines: Iterable[str], where: str) -> Iterator[Played]:
                 type(event).__name__,
                 source.name,
                 subject.state.name,
-                head_starts.recorded_wait(str(subject.request_id), wait),
+                wait,
             )
         )
 
@@ -71,11 +79,15 @@ def play(lines: Iterable[str], where: str) -> Iterator[Played]:
         try:
             line = json.loads(text)
             if core is None:
-                core = _new_core(line, observe)
+                core, is_old = _new_core(line, observe), line["umbp_trace"] < FORMAT
                 continue
             transitions.clear()
             has_waits |= line["event"] == "RequestArrived"
-            difference = _give(core, head_starts.current_line(line))
+            difference = None
+            if is_old:
+                _follow(core, line, transitions)
+            else:
+                difference = _give(core, line)
             now_s = float(line["now_s"])
         except (ValueError, KeyError, TypeError) as error:
             if isinstance(error, UmbpError):
@@ -92,12 +104,24 @@ def _new_core(header: Mapping[str, Any], observer: Observer) -> Core:
             f"the trace has format {header['umbp_trace']}, and this umbp plays 1 to {FORMAT}; "
             f"use umbp {header.get('umbp', 'of another version')}"
         )
-    limits = CoreLimits(**current_limits(header["limits"]))
+    given = {_RENAMED.get(name, name): value for name, value in header["limits"].items()}
+    limits = CoreLimits(**{name: given[name] for name in given.keys() & _LIMITS})
     core = ObservedCore(limits, header["epoch"], observer=observer)
     core.local_cache_is_stale = header["local_cache_tainted"]
-    core.refreshes.queue.restore(header.get("priorities", ([], [])))
     core.next_id = itertools.count(header["last_id"] + 1).__next__
     return core
+
+
+def _follow(core: Core, line: Mapping[str, Any], transitions: list[Transition]) -> None:
+    """Gives the core a line of an earlier format, if it still has that event.
+
+    The request's last transition gets the wait that the trace has recorded.
+    """
+    if line["event"] in EVENTS or line["event"] in ("id", "tick"):
+        _give(core, line)
+    if line["event"] == "AdmissionAsked" and transitions and line.get("commands"):
+        wait = line["commands"][-1].get("wait", Wait.ROOM.value)
+        transitions[-1] = attrs.evolve(transitions[-1], wait=wait)
 
 
 def _give(core: Core, line: Mapping[str, Any]) -> str:
@@ -115,7 +139,7 @@ def _give(core: Core, line: Mapping[str, Any]) -> str:
         return "" if expected == found else f"{found} ({error}), recorded {expected}"
     if "error" in line:
         return f"no error, recorded {line['error']}"
-    commands = [encode_command(command) for command in out]
+    commands = encode_commands(out)
     if commands == line["commands"]:
         return ""
     # Deadlines of the same moment fire in any order.

@@ -29,8 +29,8 @@ class _PromptSide(SchedulerSide):
     """Gets the result of each step just before it plans one more than may be under way."""
 
     def step_metadata(self, output: Any) -> StepMetadata:
-        while len(self._steps.under_way) >= self._steps_under_way:
-            self.step_received(self._steps.under_way[0].source.output)
+        while len(self.core.steps.under_way) >= self._steps_under_way:
+            self.step_received(self.core.steps.under_way[0].source.output)
         return super().step_metadata(output)
 
 

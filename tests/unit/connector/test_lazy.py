@@ -12,7 +12,7 @@ from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 from lab.cache_groups import Layer, cache_config
 from lab.releases import vllm_is_before
 from umbp.connector.scheduler.block_pool import BlockPins
-from umbp.connector.scheduler.retention.lazy import LazyStores, pin_budget, step_blocks
+from umbp.connector.scheduler.lazy import LazyStores, pin_budget, step_blocks
 from umbp.fsm import (
     Core,
     CoreLimits,

@@ -75,7 +75,7 @@ def test_refreshes(warnings, is_late):
     (side, pool), failed = make_side(), Future()
     failed.set_exception(BackendUnavailable("gone"))
     pool.refresh = (lambda _: failed) if is_late else gone
-    refresh = RefreshPlan.of("a", PrefixUse.RUNNING, [b"a\0"], [(0, 0, 1, 1)])
+    refresh = RefreshPlan("a", PrefixUse.RUNNING.value, 2, b"a\0", [(0, 0, 1, 1)])
     refresh.check_id = 1
     step(side, StepMetadata(0, refreshes=[refresh] * 3))
     assert warnings() == ["KV in use cannot be refreshed, and may be evicted: gone"]

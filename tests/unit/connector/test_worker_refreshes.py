@@ -11,7 +11,7 @@ from .worker_bench import make_side, plan, step
 
 
 def checked(check_id):
-    refresh = RefreshPlan.of("a", PrefixUse.RUNNING, [b"a\0", b"b\0", b"c\0"], [(0, 0, 3, 1)])
+    refresh = RefreshPlan("a", PrefixUse.RUNNING.value, 2, b"a\0b\0c\0", [(0, 0, 3, 1)])
     refresh.check_id = check_id
     return refresh
 

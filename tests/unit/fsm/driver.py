@@ -18,6 +18,7 @@ from umbp.fsm import (
     LookupAnswered,
     LookupAsked,
     LookupSkipped,
+    Notice,
     Preempted,
     RankFailed,
     RankSucceeded,
@@ -50,18 +51,23 @@ def parts(begin: int, end: int, groups: int = 1) -> tuple[LeasePart, ...]:
 
 
 class Driver:
-    """A core, and the engine and workers around it."""
+    """A core, and the engine and workers around it. ``notices`` has what retention would hear."""
 
     def __init__(self, **limits: Any) -> None:
         self.core = Core(CoreLimits(hash_tokens=UNIT, **limits))
         self.now_s = 0.0
+        self.notices: list[Notice] = []
 
     def give(self, event: Event) -> list[Command]:
-        return self.core.step(event, self.now_s)
+        return self._split(self.core.step(event, self.now_s))
 
     def wait(self, seconds: float) -> list[Command]:
         self.now_s += seconds
-        return self.core.tick(self.now_s)
+        return self._split(self.core.tick(self.now_s))
+
+    def _split(self, commands: list[Command]) -> list[Command]:
+        self.notices += [one for one in commands if isinstance(one, Notice)]
+        return [one for one in commands if not isinstance(one, Notice)]
 
     def request(self, name: str = "a") -> RequestContext:
         return self.core.requests[name]

@@ -7,14 +7,7 @@ import pytest
 from umbp.errors import UsageError
 from umbp.fsm import Core, CoreLimits
 
-MAY_BE_ZERO = (
-    "quarantine_s",
-    "lazy_blocks_max",
-    "lookup_block_s",
-    "refreshes",
-    "renews_holds",
-    "orders_holds",
-)
+MAY_BE_ZERO = ("quarantine_s", "lazy_blocks_max", "lookup_block_s")
 POSITIVE = [field.name for field in attrs.fields(CoreLimits) if field.name not in MAY_BE_ZERO]
 
 

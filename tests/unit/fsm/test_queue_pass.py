@@ -43,9 +43,9 @@ class Engine(Driver):
             self.load(0, UNIT, "exposed", synchronous=True)
         self.give(RequestArrived("a", None, adapter="adapter" if is_busy else None))
         self.find(2 * UNIT)
-        gatherers = {one: functools.partial(self.gather, one) for one in Fact}
-        del gatherers[Fact.QUEUE]
-        self.queue = QueuePass(self.core, gatherers)
+        self.gatherers = {one: functools.partial(self.gather, one) for one in Fact}
+        del self.gatherers[Fact.QUEUE]
+        self.queue = QueuePass(self.core)
 
     def gather(self, fact, inquiry):
         self.gathered.append(fact)
@@ -58,7 +58,7 @@ class Engine(Driver):
 
     def verdict(self):
         inquiry, self.gathered = self.inquiry(), []
-        self.queue.gather(inquiry, has_unstored=self.is_busy)
+        self.queue.gather(inquiry, self.gatherers, has_unstored=self.is_busy)
         return self.give(inquiry.facts)[-1]
 
     def standing_offer(self):

@@ -36,8 +36,8 @@ EVENTS = tuple(
     for _, member in inspect.getmembers(events, inspect.isclass)
     if member.__module__ == events.__name__
 )
-CLASSIFIED = {events.RankSucceeded, events.RankFailed, events.StepPlanned, events.HoldNarrowed}
-"""Facts that no table takes: the core derives from them what happens to leases and prefixes."""
+CLASSIFIED = {events.RankSucceeded, events.RankFailed}
+"""Facts that no table takes: the core derives from them what happens to leases."""
 
 
 class Model:

@@ -188,9 +188,8 @@ class AdapterHashes:
                 tokens += 0 if self._update(naming) else naming.request.num_tokens
             queue.popleft()
 
-    def end_step(self, request_ids: Iterable[str]) -> None:
-        """Records which requests compute in the step that vLLM has planned, for ``outdated``."""
-        number = self.steps.number
+    def end_step(self, number: int, request_ids: Iterable[str]) -> None:
+        """Records which requests compute in the step ``number``, for ``outdated``."""
         computing = [*filter(None, map(self._namings.get, request_ids))]
         for naming in computing:
             naming.last_step = number

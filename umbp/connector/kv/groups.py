@@ -27,9 +27,9 @@ from umbp.connector import vllm_compat
 from umbp.connector.kv.hits import NULL_BLOCK_ID, Group, GroupsHit, Hit, RunHit
 from umbp.connector.kv.kinds import NO_PREFIX_CACHING
 from umbp.connector.kv.windows import WindowCheckpoints
-from umbp.connector.metadata import HashRange
 from umbp.errors import ConfigError
 from umbp.fsm import LeasePart
+from umbp.retention.engine import HashRange
 
 logger = logging.getLogger(__name__)
 

@@ -2,6 +2,8 @@
 """Tells the core which requests vLLM has given blocks, and plans their loads."""
 
 import logging
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 import attrs
 
@@ -9,7 +11,9 @@ from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import PlanPart, TransferPlan, pack_ids
 from umbp.connector.scheduler import facts
 from umbp.connector.scheduler.admission_options import AdmissionOptions
+from umbp.connector.scheduler.capacity_misses import CapacityMisses
 from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.miss_explainer import MissExplainer
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.reusable import ALL
 from umbp.connector.scheduler.views import BlockTable
@@ -28,6 +32,23 @@ from umbp.fsm import (
 logger = logging.getLogger(__name__)
 
 
+class Starts(NamedTuple):
+    """The requests that have got blocks in a step.
+
+    Attributes:
+        handed_over: Those whose KV another connector has loaded.
+        any_computes: One of them computes in this step. ``admitted`` may lack it, if it is an idle
+            streaming prompt that the core has forgotten.
+    """
+
+    admitted: Sequence[RequestContext] = ()
+    handed_over: Sequence[RequestContext] = ()
+    any_computes: bool = False
+
+
+_NO_STARTS: Final = Starts()
+
+
 @attrs.define(eq=False, slots=False)
 class Admission:
     """Plans the load of a request that has got blocks, or tells the core that it computes."""
@@ -36,16 +57,27 @@ class Admission:
     _rules: GroupRules
     _options: AdmissionOptions
     _overlap: OverlapPlanner | None
+    _capacity_misses: CapacityMisses
+    _explainer: MissExplainer | None
+    # The requests that have got blocks in the step that vLLM is planning, and whether any computes.
+    admitted: list[RequestContext] = attrs.field(factory=list, init=False)
+    _any_computes: bool = attrs.field(default=False, init=False)
     # The requests that have got blocks to compute, and whether each had KV before.
     starting: list[tuple[RequestContext, bool]] = attrs.field(factory=list, init=False)
 
-    def admit(self, context: RequestContext, table: BlockTable, external: int) -> None:
+    def admit(self, context: RequestContext | None, table: BlockTable, external: int) -> None:
         """Plans to load ``external`` tokens, or tells the core that the request will compute.
 
         Implements ``update_state_after_alloc``. A load that does not fit the lookup's hit, or that
         the core refuses, is reported to vLLM as failed. If this step must read it, raises
-        ``UsageError``.
+        ``UsageError``. ``context`` is None if the core does not know the request.
         """
+        self._any_computes |= not external
+        if context is not None:
+            self._admit(context, table, external)
+            self.admitted.append(context)
+
+    def _admit(self, context: RequestContext, table: BlockTable, external: int) -> None:
         request_id, request = context.request_id, context.source
         if not external:
             self._driver.give(BlocksGranted(request_id))
@@ -103,11 +135,26 @@ class Admission:
         """Drops the requests that have ended since an exception cut their step short."""
         self.starting = [one for one in self.starting if not one[0].source.is_finished()]
 
-    def start(self, *, has_sync_loads: bool) -> list[RequestContext]:
-        """Tells the core which requests start. Returns those that another connector has loaded.
+    def start(self, *, has_sync_loads: bool) -> Starts:
+        """Tells the core which of a step's requests start, and counts their misses.
 
         ``admit`` cannot do this, because vLLM sets ``num_computed_tokens`` only after ``admit``.
         """
+        any_computes, self._any_computes = self._any_computes or bool(self.starting), False
+        if not self.admitted:
+            return Starts(any_computes=True) if any_computes else _NO_STARTS
+        admitted, self.admitted = self.admitted, []
+        # A request that starts loses the answer to its lookup.
+        answered = [bool(one.hit) or one.hit_end_tokens > one.local_tokens for one in admitted]
+        if self._explainer is not None:
+            self._explainer.admitted(admitted)
+        handed_over = self._start_computing(has_sync_loads=has_sync_loads)
+        for context, was_answered in zip(admitted, answered, strict=True):
+            self._capacity_misses.admitted(context, was_answered=was_answered)
+        return Starts(admitted, handed_over, any_computes)
+
+    def _start_computing(self, *, has_sync_loads: bool) -> list[RequestContext]:
+        """Gives ``ComputeAdmitted``. Returns the requests that another connector has loaded."""
         starting, self.starting = self.starting, []
         handed_over = []
         for context, had_kv in starting:

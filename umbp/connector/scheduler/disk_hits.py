@@ -17,10 +17,10 @@ from umbp.connector.metadata import DiskSpeed
 from umbp.connector.scheduler.facts import missing_blocks
 from umbp.connector.scheduler.rates import PrefillTimes
 from umbp.connector.scheduler.records import StepRecord
-from umbp.connector.scheduler.views import Batch, Step
+from umbp.connector.scheduler.views import Batch
 from umbp.fsm import Core, RequestContext
 from umbp.fsm.disk_reads import DiskReads, Reach, Room, is_slow
-from umbp.fsm.steps import PlannedStep, Steps
+from umbp.fsm.steps import PlannedStep
 
 logger = logging.getLogger(__name__)
 
@@ -62,7 +62,6 @@ class DiskHits:
 
     _core: Core
     _rules: GroupRules
-    _steps: Steps[StepRecord]
     _batch: Batch
     _block_count: int
     _restores_all: bool
@@ -77,9 +76,10 @@ class DiskHits:
         self._lengths: deque[int] = deque(maxlen=_RECENT_REQUESTS)
         self._has_warned = False
 
-    def planned(self, output: Step) -> None:
+    def planned(self, step: PlannedStep[StepRecord]) -> None:
         """Learns prefill times from finished steps, and times this step if it mostly prefills."""
         self._time_steps()
+        output = step.source.output
         counts = output.num_scheduled_tokens
         if max(counts.values(), default=0) <= _DECODE_TOKENS:
             return
@@ -89,10 +89,10 @@ class DiskHits:
                 tokens += count
                 positions += count * (context.source.num_computed_tokens + count / 2)
         if 2 * tokens >= output.total_num_scheduled_tokens:
-            self._timed.append((self._steps.under_way[-1], positions / tokens))
+            self._timed.append((step, positions / tokens))
 
     def _time_steps(self) -> None:
-        while self._timed and self._timed[0][0].number < self._steps.oldest:
+        while self._timed and self._timed[0][0].number < self._core.steps.oldest:
             step, position = self._timed.popleft()
             if step.seconds:  # A lost step has none.
                 self._prefill.note(step.tokens, position, step.seconds)

@@ -12,11 +12,10 @@ import attrs
 
 from umbp.connector.metadata import StepMetadata, TransferPlan, plan_of
 from umbp.connector.scheduler.block_pool import BlockPins
+from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.lookups import OpenLookups
 from umbp.connector.scheduler.overlap import OverlapPlanner
-from umbp.connector.scheduler.records import StepRecord
-from umbp.connector.scheduler.retention.lazy import LazyStores
-from umbp.connector.scheduler.retention.refreshes import RefreshPlanner
+from umbp.connector.scheduler.retention import RetentionLink
 from umbp.errors import UmbpError
 from umbp.fsm import (
     AdmissionAsked,
@@ -33,9 +32,11 @@ from umbp.fsm import (
     Load,
     LoadMode,
     LoadPromised,
+    NotePhase,
+    NoteReset,
+    NoteTransfer,
     PinBlocks,
     PinObjects,
-    RefreshPrefix,
     ReleasePins,
     StartLoad,
     StartLookup,
@@ -45,7 +46,6 @@ from umbp.fsm import (
     Verdict,
 )
 from umbp.fsm.admission import unread_loads
-from umbp.fsm.steps import Steps
 
 logger = logging.getLogger(__name__)
 
@@ -60,8 +60,7 @@ class CoreDriver:
     _lookups: OpenLookups | None
     _lazy: LazyStores | None
     _strict: bool
-    _refreshes: RefreshPlanner
-    steps: Steps[StepRecord]
+    _retention: RetentionLink
     _overlap: OverlapPlanner | None
     # vLLM waits for these loads, so they must fail in the next step.
     refused_loads: list[TransferPlan] = attrs.field(factory=list, init=False)
@@ -98,7 +97,7 @@ class CoreDriver:
 
     def withdraw_stores(self, is_wrong: Callable[[TransferLease], bool]) -> None:
         """Gives up each store that the workers have not heard of and that ``is_wrong`` selects."""
-        for lease in self.steps.unsent:
+        for lease in self.core.steps.unsent:
             if lease.kind is LeaseKind.STORE and lease.is_open and is_wrong(lease):
                 self.give(StoreWithdrawn(lease.job_id))
 
@@ -118,7 +117,7 @@ class CoreDriver:
             # A step may take longer than a lookup may, and no one reads answers meanwhile.
             self.take_answers(0.0)
             late, timeout_s = self.core.late_leases(now_s), self.core.limits.transfer_timeout_s
-            for event in self.steps.extensions(late, now_s, timeout_s):
+            for event in self.core.steps.extensions(late, now_s, timeout_s):
                 self.give(event)
         commands = self.core.tick(now_s)
         if commands:
@@ -143,6 +142,10 @@ class CoreDriver:
         while stack:
             reply: Event | None = None
             match command := stack.pop():
+                case NotePhase():
+                    self._retention.note_phase(command)
+                case NoteTransfer(lease=lease):
+                    self._retention.note_transfer(lease)
                 case Delay() | Compute() | Load():
                     verdict = command
                 case PinObjects(request=request):
@@ -159,8 +162,8 @@ class CoreDriver:
                 case StartStore(lease=lease):
                     self._pins.pin(lease)
                     lazy = self._lazy if lease.is_deferred else None
-                    self.steps.add(lease, lazy.last_step() if lazy else None)
-                    self._refreshes.stored(lease)
+                    self.core.steps.add(lease, lazy.last_step() if lazy else None)
+                    self._retention.note_store(lease)
                 case PinBlocks(lease=lease):
                     if lease.ranks_stalled:
                         logger.warning("%s has stalled; its blocks stay in use", lease.identity)
@@ -171,46 +174,39 @@ class CoreDriver:
                     )
                     self._cancels.append(lease.job_id)
                 case ReleasePins(lease=lease):
-                    self._release(lease)
-                case RefreshPrefix():
-                    self._refreshes.refresh(command)
+                    self._pins.release(lease)
+                    if self._lazy is not None and lease.is_deferred:
+                        self._lazy.put_back(lease)
+                case NoteReset():
+                    self._retention.note_reset()
             if reply is not None:
                 stack += reversed(self._step(reply))
         return verdict
 
     def _start_load(self, lease: TransferLease) -> LoadPromised | None:
         if lease.mode is not LoadMode.IN_STEP:
-            self.steps.add(lease)
+            self.core.steps.add(lease)
             return None
         # It goes into the step's message at once, so that no deadline can take it back.
         self._promised.append(lease)
         return LoadPromised(lease.job_id)
 
-    def _release(self, lease: TransferLease) -> None:
-        self._pins.release(lease)
-        if lease.is_refill:
-            self._refreshes.refilled(lease)
-        elif lease.request is None and self._lazy is not None:
-            self._lazy.put_back(lease)
-            self._refreshes.offloaded(lease)
-        elif lease.kind is LeaseKind.STORE:
-            self._refreshes.store_ended(lease)
-
     def take_metadata(
-        self, *, computes: bool, starts_requests: bool, store_blocks: int | None
+        self, *, computes: bool, starts_requests: bool, is_flushing: bool
     ) -> tuple[StepMetadata, list[TransferLease]]:
         """Returns a step's message for the workers, and its transfers, which now count as sent.
 
         ``computes`` says whether the step schedules tokens, and ``starts_requests`` whether a
-        request starts in it. ``store_blocks`` limits the blocks of the stores to send.
+        request starts in it. While a pause ``is_flushing``, no limit keeps a store back.
         """
         cancels, self._cancels = self._cancels, []
         refused, self.refused_loads = self.refused_loads, []
         sent, self._promised = self._promised, []
         metadata = StepMetadata(
-            self.core.epoch, cancels=cancels, refused=refused, number=self.steps.number
+            self.core.epoch, cancels=cancels, refused=refused, number=self.core.steps.number
         )
-        for lease in self.steps.take_ready(computes=computes, blocks=store_blocks):
+        blocks = self.core.store_queue.sendable_blocks(is_flushing=is_flushing)
+        for lease in self.core.steps.take_ready(computes=computes, blocks=blocks):
             if lease.state is LeaseState.SUBMITTED:
                 sent.append(lease)
                 self.give(LeaseSent(lease.job_id))

@@ -28,8 +28,8 @@ import attrs
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.records import Start
-from umbp.connector.scheduler.retention.lazy import LazyStores
 from umbp.connector.scheduler.stores import StorePlanner
 from umbp.connector.scheduler.views import Request
 from umbp.connector.vllm_compat.scheduler import Scheduler
@@ -77,7 +77,7 @@ class Invalidation:
 
         Also tells the core that the KV of each admitted request may be wrong.
         """
-        self._scheduler.recover(sum(step.computes for step in self._driver.steps.under_way))
+        self._scheduler.recover(sum(step.computes for step in self._driver.core.steps.under_way))
         for context in list(self._driver.core.requests.values()):
             if context.is_admitted and context.source.num_computed_tokens:
                 self._driver.give(KvRejected(context.request_id, None))
@@ -160,7 +160,9 @@ class Invalidation:
         """
         size, unit = self._rules.groups[0].block_tokens, self._rules.hash_tokens
         invalid_hashes: set[bytes] = set()
-        for start in (one for step in self._driver.steps.under_way for one in step.source.starts):
+        for start in (
+            one for step in self._driver.core.steps.under_way for one in step.source.starts
+        ):
             hashes = start.context.source.block_hashes[:: size // unit]
             for block_index, block in enumerate(start.blocks[: -(-start.known_tokens // size)]):
                 own = hashes[block_index : block_index + 1]

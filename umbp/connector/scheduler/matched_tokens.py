@@ -24,12 +24,12 @@ from umbp.connector.scheduler.batch_slots import WANTING, batch_share, count_urg
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.gpu_blocks import GpuReuse
 from umbp.connector.scheduler.hit_finder import HitFinder
+from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.overlap import OverlapPlanner
-from umbp.connector.scheduler.retention.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockPool, Request
 from umbp.connector.vllm_compat.scheduler import Scheduler
 from umbp.fsm import AdmissionAsked, Delay, Load, LoadMode, RequestContext, RequestState
-from umbp.fsm.queue_pass import Inquiry, QueuePass
+from umbp.fsm.queue_pass import Inquiry
 from umbp.fsm.waits import Fact, is_late
 
 _LOOKED_UP: Final = (RequestState.ASKING, RequestState.ANSWERED)
@@ -71,7 +71,7 @@ class TokenMatcher:
             gatherers[Fact.GPU_BLOCKS] = self._gpu_blocks
         if self._overlap is not None:
             gatherers[Fact.OVERLAP] = self._hides_in_step
-        self.queue = QueuePass(self._driver.core, gatherers)
+        self._gatherers, self.queue = gatherers, self._driver.core.queue
 
     def match(
         self, context: RequestContext, request: Request, local_tokens: int
@@ -90,7 +90,8 @@ class TokenMatcher:
                 return self._offer(request, tokens, self._load_async) if tokens else (0, False)
         asked = AdmissionAsked(request.request_id, local_tokens, free)
         asked.is_synchronous = not self._load_async
-        queue.gather(Inquiry(context, request, asked, local_tokens), has_unstored=has_unstored)
+        inquiry = Inquiry(context, request, asked, local_tokens)
+        queue.gather(inquiry, self._gatherers, has_unstored=has_unstored)
         verdict = driver.ask(asked)
         if isinstance(verdict, Load):
             return self._offer(request, verdict.tokens, verdict.mode is LoadMode.BETWEEN_STEPS)
@@ -132,7 +133,7 @@ class TokenMatcher:
             else:
                 requests = driver.core.requests.values()
                 runs = any(one.source.status.name == "RUNNING" for one in requests)
-            queue.watch_loads(driver.steps.heard_s, driver.clock(), runs_requests=runs)
+            queue.watch_loads(driver.clock(), runs_requests=runs)
         if batch.lora_slots:
             deal_slots(queue.slots, batch, driver.core, admitted)
 

@@ -17,6 +17,7 @@ from umbp.connector.scheduler.views import Step
 from umbp.connector.vllm_compat.scheduler import Scheduler
 from umbp.errors import UsageError
 from umbp.fsm import RequestContext, TransferLease
+from umbp.fsm.steps import PlannedStep, Steps
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +34,7 @@ class Outcomes:
     _scheduler: Scheduler
 
     def __attrs_post_init__(self) -> None:
-        self._steps = self._driver.steps
+        self._steps: Steps[StepRecord] = self._driver.core.steps
         self.mail = SchedulerMail(self._driver.core.limits.rank_count)
         # The requests that may have missed a step without a recovery. Their workers may lack the
         # ids of their blocks, and write into those of other requests.
@@ -59,8 +60,8 @@ class Outcomes:
         message: StepMetadata,
         sent: Sequence[TransferLease],
         admitted: Sequence[RequestContext],
-    ) -> None:
-        """Adds a step to the steps under way, and adds the messages of lost steps to ``message``.
+    ) -> PlannedStep[StepRecord]:
+        """Returns a new step under way, and adds the messages of lost steps to ``message``.
 
         ``sent`` lists the step's transfers, and ``admitted`` the requests that have got blocks in
         it. Raises ``UsageError`` if the results of steps never show, so that no store can start.
@@ -82,7 +83,7 @@ class Outcomes:
                 starts.append(Start(context, context.generation, blocks, known))
         record, tokens = StepRecord(output, message, starts), output.total_num_scheduled_tokens
         self.mail.complete(message)
-        self._steps.plan(record, sent, self._driver.clock(), tokens=tokens)
+        return self._steps.plan(record, sent, self._driver.clock(), tokens=tokens)
 
     def number_of(self, output: Step) -> int | None:
         """Returns the number of the step under way that ``output`` belongs to, or None."""
@@ -155,4 +156,5 @@ class Outcomes:
         if self._scheduler.can_evict:
             self._invalidation.drop_cache()
             self._free_copied()
-            self._steps.has_lost_step = bool(self._suspects)
+            if not self._suspects:
+                self._steps.recover()

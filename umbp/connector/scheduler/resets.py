@@ -14,8 +14,8 @@ from umbp.connector.identity.epoch_watch import EpochWatch
 from umbp.connector.metadata import ModelChange
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.invalidation import Invalidation
-from umbp.connector.scheduler.retention.refreshes import RefreshPlanner
 from umbp.errors import BackendError
+from umbp.retention.planner import Retention
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ class Resets:
     """
 
     _driver: CoreDriver
-    _refreshes: RefreshPlanner
+    _retention: Retention
     _shared_epoch: EpochSource | None
     _invalidation: Invalidation
     model_version: int = attrs.field(default=0, init=False)
@@ -94,7 +94,20 @@ class Resets:
             wait([read], _WAIT_S)
             self.follow_others()
 
-    def must_wait(self, request_id: str) -> bool:
+    def must_wait(self, request_id: str, *, can_evict: bool) -> bool:
+        """Returns whether a request must wait, because another engine has reset, or may have.
+
+        vLLM has already searched its own cache, which umbp empties after this step. If it cannot
+        (``can_evict``), it follows the reset at once instead.
+        """
+        if self._is_reading(request_id):
+            return True
+        has_reset = self.newer_epoch() is not None
+        if has_reset and not can_evict:
+            self.follow_others()
+        return has_reset and can_evict
+
+    def _is_reading(self, request_id: str) -> bool:
         """Returns whether a new request's read of the epoch file is under way, and not late."""
         watch = self._shared_epoch
         return (
@@ -135,4 +148,4 @@ class Resets:
 
     def cache_emptied(self) -> None:
         self.last_job_id = max(self._driver.core.leases, default=0)
-        self._refreshes.cache_emptied()
+        self._retention.gpu_emptied()

@@ -23,28 +23,28 @@ from umbp.connector.reporting.dry_watch import DryWatch
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.miss_cause import MissCause
 from umbp.connector.reporting.samples import LookupMeter
-from umbp.connector.scheduler.admission import Admission
+from umbp.connector.scheduler.admission import Admission, Starts
 from umbp.connector.scheduler.admission_options import AdmissionOptions
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.capacity_misses import CapacityMisses
 from umbp.connector.scheduler.disk_hits import DiskHits
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.gpu_blocks import GpuReuse
+from umbp.connector.scheduler.gpu_cache import VllmCache
 from umbp.connector.scheduler.hints import IgnoredHints
 from umbp.connector.scheduler.hit_finder import HitFinder
 from umbp.connector.scheduler.invalidation import Invalidation
+from umbp.connector.scheduler.lazy import LazyCounters, open_lazy_stores
 from umbp.connector.scheduler.lookups import OpenLookups
 from umbp.connector.scheduler.matched_tokens import TokenMatcher
 from umbp.connector.scheduler.miss_explainer import MissExplainer
 from umbp.connector.scheduler.outcomes import Outcomes
 from umbp.connector.scheduler.overlap import OverlapPlanner
-from umbp.connector.scheduler.records import StepRecord
+from umbp.connector.scheduler.refresh_timing import RefreshTiming
 from umbp.connector.scheduler.request_limits import warn_of_unreadable
 from umbp.connector.scheduler.resets import Resets
-from umbp.connector.scheduler.retention.lazy import LazyCounters, open_lazy_stores
-from umbp.connector.scheduler.retention.policy import PoolBlocks
-from umbp.connector.scheduler.retention.refresh_timing import RefreshTiming
-from umbp.connector.scheduler.retention.refreshes import RefreshPlanner
+from umbp.connector.scheduler.retention import RetentionLink
+from umbp.connector.scheduler.step_stores import StepStores
 from umbp.connector.scheduler.stores import StorePlanner
 from umbp.connector.scheduler.views import BlockPool, BlockTable, Pause, Request, StateOffer, Step
 from umbp.connector.vllm_compat import share_prefix
@@ -60,12 +60,11 @@ from umbp.fsm import (
     RequestArrived,
     RequestContext,
     RequestFinished,
-    StepPlanned,
+    TransferLease,
 )
 from umbp.fsm.request import ADMITTED
-from umbp.fsm.steps import Steps
-from umbp.fsm.store_queue import StoreQueue
-from umbp.fsm.weight_checks import WeightChecks
+from umbp.retention.engine import PoolBlocks
+from umbp.retention.planner import Retention
 
 
 @attrs.define(eq=False, slots=False)
@@ -115,24 +114,14 @@ class SchedulerSide:
         self._bytes = {"bytes_loaded": 0, "bytes_stored": 0}
         self._dry_watch = DryWatch()
         self._ignored_hints = IgnoredHints()
-        self._steps: Steps[StepRecord] = Steps()
-        self._store_queue = StoreQueue(self.core, self._steps)
-        self._weight_checks = WeightChecks(self._steps)
         if self.adapters is not None:
-            self.adapters.steps = self._steps
+            self.adapters.steps = self.core.steps
         self._scheduler: Scheduler = ForeignScheduler()
         self._reuse: GpuReuse | None = None
         self._disk: DiskHits | None = None
         self._capacity_misses: CapacityMisses | None = None
         self._explainer: MissExplainer | None = None
-        self._refresh_timing = RefreshTiming(self.core, self._steps_under_way)
-        # The requests that have got blocks in the step that vLLM is planning, and whether any
-        # computes. The list may lack an idle streaming prompt that the core has forgotten.
-        self._admitted: list[RequestContext] = []
-        self._has_admitted = False
         self._follows_end = True
-        # Whether the running requests have stored their last checkpoints in this pause.
-        self._has_flushed = False
 
     def bind(
         self,
@@ -163,7 +152,6 @@ class SchedulerSide:
                 self._disk = DiskHits(
                     core=core,
                     rules=rules,
-                    steps=self._steps,
                     batch=scheduler.batch,
                     block_count=block_pool.num_gpu_blocks,
                     restores_all=self._disk_restore == "always",
@@ -182,22 +170,18 @@ class SchedulerSide:
             block_pool,
             self._lazy_step_tokens,
             always=self._lazy_offload,
-            steps=self._steps,
             frees_wait=self._frees_wait,
         )
-        self._refreshes = RefreshPlanner(
-            core,
-            rules,
-            block_pool,
-            lazy=self._lazy,
-            pool_blocks=PoolBlocks(self._capacity_blocks, self._exclusive_blocks),
-            clock=self._clock,
-        )
+        gpu = VllmCache(core, rules, block_pool, self._lazy)
+        pool = PoolBlocks(self._capacity_blocks, self._exclusive_blocks)
+        self.retention = Retention(rules, gpu, pool, core.limits.blocks_per_unit, self._clock)
+        self._refresh_timing = RefreshTiming(self.retention.refreshes, self._steps_under_way)
+        self._link = RetentionLink(core, self.retention, gpu, self._refresh_timing)
         self._rules, self._block_pool, self._pins = rules, block_pool, BlockPins(block_pool)
         cut = (one.block_tokens for one in rules.groups if one.is_fine and not one.is_state)
         self._options = attrs.evolve(
             self._options,
-            stores_decode_kv=self._refreshes.stores_decode_kv,
+            stores_decode_kv=self.retention.policy.stores_decode_kv,
             copied_tokens=max(cut, default=1),
         )
         self._capacity_misses = CapacityMisses(
@@ -237,11 +221,17 @@ class SchedulerSide:
             lookups=lookups,
             lazy=self._lazy,
             strict=self._strict,
-            refreshes=self._refreshes,
-            steps=self._steps,
+            retention=self._link,
             overlap=self._overlap,
         )
-        self._admission = Admission(self._driver, rules, self._options, self._overlap)
+        self._admission = Admission(
+            self._driver,
+            rules,
+            self._options,
+            self._overlap,
+            self._capacity_misses,
+            self._explainer,
+        )
         reads = self._disk.reads if self._disk is not None else None
         self._finder = HitFinder(
             self._driver, rules, lookups, self._options, reads, self._explainer, why_off
@@ -259,6 +249,14 @@ class SchedulerSide:
             reuse=self._reuse,
         )
         self._planner = StorePlanner(core, rules, self._pins, self._lazy)
+        self._stores = StepStores(
+            driver=self._driver,
+            rules=rules,
+            planner=self._planner,
+            lazy=self._lazy,
+            batch=scheduler.batch,
+            capacity_misses=self._capacity_misses,
+        )
         self._invalidation = invalidation = Invalidation(
             driver=self._driver,
             rules=rules,
@@ -268,7 +266,7 @@ class SchedulerSide:
             scheduler=scheduler,
             runner_rewinds=self._runner_rewinds,
         )
-        self._resets = Resets(self._driver, self._refreshes, self._shared_epoch, invalidation)
+        self._resets = Resets(self._driver, self.retention, self._shared_epoch, invalidation)
         self._outcomes = Outcomes(
             driver=self._driver, rules=rules, invalidation=invalidation, scheduler=scheduler
         )
@@ -282,7 +280,7 @@ class SchedulerSide:
     @property
     def delayed(self) -> Set[RequestContext]:
         """The requests that umbp has made wait in the last step."""
-        return self._matcher.queue.delayed
+        return self.core.queue.delayed
 
     def queued(self, request: Request) -> None:
         """Registers a new request with the core. Implements ``on_new_request``.
@@ -326,16 +324,13 @@ class SchedulerSide:
 
     def _match(self, request: Request, local_tokens: int) -> tuple[int | None, bool]:
         context = self.core.requests.get(request.request_id) or self._arrive(request)
-        if (self._weight_checks.must_wait() and self._is_watched) or (
-            self._shared_epoch is not None and self._resets.must_wait(request.request_id)
+        queue = self.core.queue
+        if (
+            not queue.await_weights(are_watched=self._is_watched)
+            and self._shared_epoch is not None
+            and self._resets.must_wait(request.request_id, can_evict=self._scheduler.can_evict)
         ):
-            self._matcher.queue.is_closed = True
-        elif self._shared_epoch is not None and self._resets.newer_epoch() is not None:
-            if self._scheduler.can_evict:
-                # vLLM has already searched its own cache, which umbp empties after this step.
-                self._matcher.queue.is_closed = True
-            else:
-                self._resets.follow_others()
+            queue.await_epoch()
         if context.is_parked:
             self._scheduler.drop_reservation(request)
         if context.state in ADMITTED:
@@ -356,14 +351,12 @@ class SchedulerSide:
         """
         if self._lazy is not None:
             self._lazy.admitted(external)
-        self._has_admitted |= not external
         context = self.core.requests.get(request.request_id)
         if context is not None:
             self._pins.follow(request, self._rules.own_lists(request.request_id))
-            self._admission.admit(context, block_ids, external)
-            self._admitted.append(context)
-            if self._disk is not None:
-                self._disk.reads.admitted(context)
+        self._admission.admit(context, block_ids, external)
+        if context is not None and self._disk is not None:
+            self._disk.reads.admitted(context)
 
     def finished_boundaries(
         self,
@@ -377,19 +370,7 @@ class SchedulerSide:
         """
         context = self.core.requests.get(request.request_id)
         if context is not None:
-            self._store_boundaries(context, offers, block_ids, 0)
-
-    def _store_boundaries(
-        self,
-        context: RequestContext,
-        offers: Sequence[StateOffer],
-        table: BlockTable | None,
-        scheduled: int,
-    ) -> None:
-        for event in self._planner.boundaries(context, offers, table, scheduled):
-            self._driver.give(event)
-        if self._capacity_misses is not None:
-            self._capacity_misses.offered(context, offers)
+            self._stores.store_boundaries(context, offers, block_ids, 0)
 
     def finished(self, request: Request, block_ids: BlockTable) -> None:
         """Plans a request's last stores and refresh, and tells the core that the request has ended.
@@ -405,9 +386,8 @@ class SchedulerSide:
             self._driver.give(event)
         is_reusable = self._options.reusable.end_tokens(request) > 0
         if self._disk is not None:
-            self._refreshes.note_disk_reads(are_slow=self._disk.judge_reads(request.num_tokens))
-        self._refreshes.finished(context, block_ids, is_reusable=is_reusable)
-        self._driver.give(self._refreshes.store_again(context))
+            self.retention.policy.is_disk_slow = self._disk.judge_reads(request.num_tokens)
+        self._driver.give(self._link.finished(context, block_ids, is_reusable=is_reusable))
         if self._capacity_misses is not None:
             self._capacity_misses.finished(context, block_ids)
         sizes = {self._rules.hash_tokens, *(group.block_tokens for group in self._rules.groups)}
@@ -418,7 +398,7 @@ class SchedulerSide:
 
     def begin_planning(self) -> None:
         """Runs before ``Scheduler.schedule``: cleans up after lost steps, and looks for resets."""
-        if self._steps.is_planning:
+        if self.core.steps.is_planning:
             self._admission.forget_finished()
         self._outcomes.begin_planning()
         if self._shared_epoch is not None:
@@ -428,110 +408,65 @@ class SchedulerSide:
 
     def end_planning(self) -> None:
         """Records that ``Scheduler.schedule`` has returned, so the step does not count as lost."""
-        self._steps.is_planning = False
+        self.core.steps.end_planning()
 
     def step_metadata(self, output: Step) -> StepMetadata:
         """Plans a step's stores, and returns the step's transfers and refreshes for the workers.
 
-        Implements ``build_connector_meta``. The core hears of the step first. ``take_metadata``
-        then collects what the core has decided.
+        Implements ``build_connector_meta``.
         """
-        core = self.core
-        # Before ``start``, which empties ``starting``.
-        starts = self._has_admitted or bool(self._admission.starting)
-        self._has_admitted = False
-        self._matcher.end_step(self._admitted)
-        admitted, self._admitted = self._admitted, []
-        handed_over: Sequence[RequestContext] = ()
-        # Before ``start``, which drops the lookups' answers.
-        answered = {one for one in admitted if one.hit or one.hit_end_tokens > one.local_tokens}
-        if admitted:
-            if self._explainer is not None:
-                self._explainer.admitted(admitted)
-            handed_over = self._admission.start(has_sync_loads=output.has_sync_kv_loads)
-        for started in admitted:
-            self._planner.watch(started.request_id)  # So ``_plan_stores`` sees it in this step.
-            if self._capacity_misses is not None:
-                self._capacity_misses.admitted(started, was_answered=started in answered)
-        # After ``start``, because those requests have hits from before a reset elsewhere. Before
-        # the message, which must have the new epoch and no store of the old one.
+        is_flushing = self._pause is not None and self._pause.keeps_kv
+        starts = self._catch_up(output)
+        self._stores.plan(output, starts, is_flushing=is_flushing)
+        message, sent = self._message(output, starts, is_flushing=is_flushing)
+        step = self._outcomes.planned(output, message, sent, starts.admitted)
+        if self._disk is not None:
+            self._disk.planned(step)
+        return message
+
+    def _catch_up(self, output: Step) -> Starts:
+        """Tells the core who starts in a step, and what has happened since vLLM decided that.
+
+        That is a reset by another engine, a deadline, or a preemption.
+        """
+        self._matcher.end_step(self._admission.admitted)
+        starts = self._admission.start(has_sync_loads=output.has_sync_kv_loads)
         self._resets.follow_others()
-        # The message carries what a deadline cancels, and ``are_due`` needs the present time.
         self._driver.tick()
         for request_id in output.preempted_req_ids or ():
-            context = core.requests.get(request_id)
+            context = self.core.requests.get(request_id)
             # A reset preempts requests between steps. vLLM may have admitted this one again.
             if context and context.is_admitted and context.source.status.name == "PREEMPTED":
                 self._driver.give(Preempted(request_id, context.source.num_tokens))
-        self._plan_stores(output, handed_over)
-        # After the stores, because more prefixes are refreshed while a transfer is open.
-        if core.refreshes.are_due(core.now_s):
-            self._driver.give(StepPlanned(self._rules.keys_per_unit))
-        computes = bool(output.num_scheduled_tokens)
-        metadata, sent = self._driver.take_metadata(
-            computes=computes,
-            starts_requests=starts,
-            store_blocks=self._store_queue.sendable_blocks(),
+        return starts
+
+    def _message(
+        self, output: Step, starts: Starts, *, is_flushing: bool
+    ) -> tuple[StepMetadata, list[TransferLease]]:
+        """Returns what the core and retention have decided, and the transfers that go out."""
+        core, computes = self.core, bool(output.num_scheduled_tokens)
+        message, sent = self._driver.take_metadata(
+            computes=computes, starts_requests=starts.any_computes, is_flushing=is_flushing
         )
         if self._explainer is not None:
-            self._explainer.refused(metadata.refused)
-        # Refreshes come after the message's transfers, which decide whether they can wait.
-        if not self._refresh_timing.puts_off(metadata, computes=computes, starts_requests=starts):
-            metadata.refreshes = self._refreshes.take_plans()
-        metadata.shuts_down = not self._store_queue.is_limited
-        metadata.reset_job_id = self._resets.last_job_id
-        metadata.was_reset = self._weight_checks.tells_of_reset
-        metadata.follows_end = self._follows_end or bool(output.finished_req_ids)
-        self._follows_end = metadata.follows_end and not (computes or metadata.was_reset)
-        metadata.only_copies = not computes and bool(output.kv_cache_block_copies)
+            self._explainer.refused(message.refused)
+        message.refreshes = self._link.refreshes(
+            message, computes=computes, starts_requests=starts.any_computes
+        )
+        message.shuts_down = not core.store_queue.is_limited
+        message.reset_job_id = self._resets.last_job_id
+        message.was_reset = core.queue.weight_checks.tells_of_reset(message.number)
+        message.follows_end = self._follows_end or bool(output.finished_req_ids)
+        self._follows_end = message.follows_end and not (computes or message.was_reset)
+        message.only_copies = not computes and bool(output.kv_cache_block_copies)
         if self._overlap is not None:
-            metadata.zeroes_blocks = bool(output.new_block_ids_to_zero)
-            metadata.last_pin_id = self._overlap.last_pin_id
-            waits = len(metadata.unread) < len(core.loads)
+            message.zeroes_blocks = bool(output.new_block_ids_to_zero)
+            message.last_pin_id = self._overlap.last_pin_id
+            waits = len(message.unread) < len(core.loads)
             self._overlap.end_step(0 if waits else output.total_num_scheduled_tokens)
         if self.adapters is not None:
-            self.adapters.end_step(output.num_scheduled_tokens)
-        # This call adds the messages of lost steps to ``metadata``. It also moves on to the next
-        # step's number, and ``tells_of_reset`` and ``adapters`` above need the present one.
-        self._outcomes.planned(output, metadata, sent, admitted)
-        if self._disk is not None:
-            self._disk.planned(output)  # Times the step that ``_outcomes`` has just added.
-        return metadata
-
-    def _plan_stores(self, output: Step, handed_over: Sequence[RequestContext]) -> None:
-        core, give = self.core, self._driver.give
-        self._store_queue.is_flushing = flushes = self._pause is not None and self._pause.keeps_kv
-        if core.leases or not core.stores_keep_up:
-            for withdrawn in self._store_queue.watch():
-                give(withdrawn)
-        while core.postponed and (room := core.store_room()):
-            if not give(self._planner.resumed(room)):
-                break
-        for filled in self._planner.filled(output):
-            give(filled)
-        if handed_over or output.kv_connector_block_state.boundary_state_offloads:
-            self._offer_boundaries(output, handed_over)
-        is_at_rest = flushes and not (output.num_scheduled_tokens or self._steps.is_computing)
-        if is_at_rest and self._has_unstored_checkpoints():
-            for request in self._scheduler.batch.running:
-                self._store_before_preemption(request)
-        self._has_flushed = is_at_rest
-        if self._lazy is not None:
-            # This comes last, because the step has now taken its blocks from the queue.
-            give(self._lazy.due(core.reserved_blocks))
-            for event in self._lazy.flush() if is_at_rest else ():
-                give(event)
-
-    def _has_unstored_checkpoints(self) -> bool:
-        """Returns whether the running requests have yet to store their last window or state.
-
-        A pause that empties vLLM's cache preempts all running requests when the pause ends.
-        """
-        return (
-            self._rules.has_last_checkpoint
-            and bool(self._scheduler.batch.running)
-            and not self._has_flushed
-        )
+            self.adapters.end_step(message.number, output.num_scheduled_tokens)
+        return message, sent
 
     def reject_blocks(self, invalid_ids: Set[int]) -> None:
         """Keeps KV that builds on a failed load's blocks out of vLLM's cache and the pool."""
@@ -562,28 +497,6 @@ class SchedulerSide:
         """
         self._outcomes.received(output)
 
-    def _offer_boundaries(self, output: Step, handed_over: Sequence[RequestContext]) -> None:
-        """Plans stores of the recurrent states that vLLM offers in this step.
-
-        The states that another connector has loaded, for the requests in ``handed_over``, count as
-        offered, too.
-        """
-        state = output.kv_connector_block_state
-        offered = dict(state.boundary_state_offloads)
-        for one in handed_over:
-            table = state.get_block_ids(one.request_id)
-            if table and (loaded := list(self._planner.loaded_states(one.source, table))):
-                offered[one.request_id] = [*offered.get(one.request_id, ()), *loaded]
-        # These requests have lost their blocks, which may belong to other requests by now.
-        gone = set(output.preempted_req_ids or ()) | output.finished_req_ids
-        # A request that computes has new blocks, and vLLM has dropped the offers of its old ones.
-        gone.difference_update(output.num_scheduled_tokens)
-        for request_id, offers in offered.items():
-            context = self.core.requests.get(request_id)
-            if context is not None and request_id not in gone:
-                scheduled = output.num_scheduled_tokens.get(request_id, 0)
-                self._store_boundaries(context, offers, state.get_block_ids(request_id), scheduled)
-
     def take_worker_metadata(self, metadata: WorkerMetadata) -> None:
         """Applies the workers' job results, refresh results, model changes and disk speeds.
 
@@ -605,22 +518,22 @@ class SchedulerSide:
         if metadata.results and self._capacity_misses is not None:
             self._capacity_misses.transfers_ended()
         for speed in metadata.disks:
-            self._refreshes.note_disk(speed)
+            self.retention.policy.note_disk(speed.rank, speed.size_ratio)
             if self._disk is not None:
                 self._disk.note_speed(speed)
         for loss in metadata.losses:
-            self._driver.give(self._refreshes.lost(loss))
+            self._driver.give(self._link.lost(loss))
         for finds in metadata.finds:
-            self._driver.give(self._refreshes.found(finds))
+            self._link.found(finds)
 
     @property
     def steps_under_way(self) -> int:
         """How many steps have no result yet, including the step that vLLM is planning."""
-        return len(self._steps.under_way) + self._steps.is_planning
+        return len(self.core.steps.under_way) + self.core.steps.is_planning
 
     def store_deferred(self) -> None:
         """Plans all deferred stores and lets all stores run, before the engine shuts down."""
-        self._store_queue.is_limited = False
+        self.core.store_queue.lift_limit()
         for event in self._lazy.rest() if self._lazy is not None else ():
             self._driver.give(event)
 
@@ -640,10 +553,7 @@ class SchedulerSide:
         # A stalled transfer may never end, and others may wait behind it. Their blocks stay pinned.
         if any(lease.state is LeaseState.STALLED for lease in self.core.leases.values()):
             return False
-        has_deferred = self._lazy is not None and self._lazy.has_deferred
-        return self.has_open_transfers() or (
-            pause.keeps_kv and (has_deferred or self._has_unstored_checkpoints())
-        )
+        return self.has_open_transfers() or (pause.keeps_kv and self._stores.has_more_to_flush)
 
     def waits_for_blocks(self) -> bool:
         """Returns whether vLLM should wait for a transfer's blocks instead of preempting a request.
@@ -654,25 +564,11 @@ class SchedulerSide:
         plans a store of the last window or state of the request that vLLM will preempt.
         """
         waits = self.may_free_blocks_soon()
-        self._matcher.queue.is_closed |= waits
-        if (
-            not waits
-            and self._rules.has_last_checkpoint
-            and (victim := self._scheduler.batch.victim)
-        ):
-            self._store_before_preemption(victim)
+        if waits:
+            self.core.queue.await_pins()
+        else:
+            self._stores.store_victim()
         return waits
-
-    def _store_before_preemption(self, request: Request) -> None:
-        """Plans a running request's last stores, including its present window or state.
-
-        Without that checkpoint, the request could not resume from its other blocks.
-        """
-        if (context := self.core.requests.get(request.request_id)) is not None:
-            rows = self._rules.own_lists(request.request_id)
-            table = [[block.block_id for block in row] for row in rows]
-            for event in self._planner.filled_at_end(context, table, goes_on=True):
-                self._driver.give(event)
 
     def may_free_blocks_soon(self) -> bool:
         """Returns whether some GPU block is in use only by a transfer that has not stalled."""
@@ -688,14 +584,14 @@ class SchedulerSide:
 
         vLLM has just emptied its own cache, and trainers request that for new weights.
         """
-        self._weight_checks.note_reset()
+        self.core.queue.weight_checks.note_reset()
 
     def reset(self) -> bool:
         """Implements ``reset_cache``: hides all KV stored so far from future lookups.
 
         Returns False if engines share an epoch and umbp could not change it.
         """
-        self._weight_checks.note_reset()
+        self.core.queue.weight_checks.note_reset()
         # vLLM resets its own cache first. That fails while a request has blocks.
         return self._resets.reset(has_old_kv=self._pins.any_in_use())
 

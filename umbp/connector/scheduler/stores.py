@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.scheduler.block_pool import BlockPins
-from umbp.connector.scheduler.retention.lazy import LazyStores
+from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request, StateOffer
 from umbp.fsm import (
     BlocksDeferred,

@@ -405,7 +405,7 @@ class ConnectorConfig:
         chosen = self.options.load_failure_quarantine_ms
         return self.backend.load_failure_quarantine_ms if chosen is None else chosen
 
-    def core_limits(  # noqa: PLR0913 - keyword-only
+    def core_limits(
         self,
         *,
         hash_tokens: int,
@@ -413,9 +413,8 @@ class ConnectorConfig:
         blocks_per_unit: float = 1.0,
         least_store_blocks: int = 1,
         pin_budget: int = 0,
-        pool_blocks: int = 0,
     ) -> CoreLimits:
-        """Returns the limits of ``umbp.fsm.Core``. ``pool_blocks`` is 0 if it is unknown."""
+        """Returns the limits of ``umbp.fsm.Core``."""
         options = self.options
         pinned_share = block_count * options.max_pinned_percent // 100
         return CoreLimits(
@@ -428,11 +427,6 @@ class ConnectorConfig:
             quarantine_s=self.quarantine_ms / 1000,
             pinned_blocks_max=max(least_store_blocks, pinned_share),
             lazy_blocks_max=pin_budget,
-            refreshes=True,
-            renews_holds=True,
-            orders_holds=True,
-            # A prefix lasts longer in a larger pool. A refresh also finds losses, hence the cap.
-            refresh_blocks=max(1, block_count // 2, min(pool_blocks // 4, 2 * block_count)),
         )
 
     def addresses_of(self, keyspace: KeySpace) -> Addresses:

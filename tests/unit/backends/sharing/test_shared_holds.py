@@ -12,7 +12,7 @@ from waiting import until
 
 from umbp.backends.base import Prefix, PrefixUse
 from umbp.backends.sharing import holds
-from umbp.fsm import CoreLimits
+from umbp.retention.refreshes import REFRESH_S
 
 _numbers = itertools.count(1000)
 _kept = []
@@ -47,7 +47,7 @@ def test_a_lease_ends_unless_it_is_renewed():
     leases = holds.HoldLeases(lambda: now_s)
     for name in ("a/renewed", "a/lost", "a/started", "b/left"):
         leases.note(Prefix((), PrefixUse.WAITING, name))
-    now_s = 2 * CoreLimits(hash_tokens=1).refresh_s - 1
+    now_s = 2 * REFRESH_S - 1
     leases.note(Prefix((), PrefixUse.WAITING, "a/renewed"))
     leases.note(Prefix((), PrefixUse.RUNNING, "a/started"))
     assert (leases.take_expired(), leases.take_of("b/")) == ([], ["b/left"])

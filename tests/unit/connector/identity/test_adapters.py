@@ -251,7 +251,7 @@ def test_an_embedding_of_a_wrong_guess_is_never_used_again(tmp_path, resends_ima
     )
     write_adapter(None, tmp_path, 1)
     guessed = list(hashed(first := with_image(tmp_path), hashes))
-    hashes.end_step([first.request_id])
+    hashes.end_step(hashes.steps.number, [first.request_id])
     hashes.steps.number += 1
     assert hashes.outdated(1, [LoadedAdapter(0, 1, 1, "other files")]) == [first]
     hashes.begin_step()

@@ -4,37 +4,35 @@
 import attrs
 import pytest
 
-from umbp.fsm import CoreLimits, Occasion
-from umbp.fsm.hold_queue import HELD_MAX
-from umbp.fsm.refreshes import KEYS_PER_S, KEYS_PER_STEP, PER_STEP, Refreshes
+from umbp.retention.hold_queue import HELD_MAX
+from umbp.retention.refreshes import KEYS_PER_S, KEYS_PER_STEP, PER_STEP, Occasion, Refreshes
 
 
 class Queue:
     """Requests are numbers here, and a block has one token."""
 
-    def __init__(self, count, blocks=80, keys_per_unit=1.0, **limits):
-        self.keys_per_unit = keys_per_unit
-        limits = {"renews_holds": True, "refresh_blocks": 16} | limits
+    def __init__(self, count, blocks=80, keys_per_unit=1.0, refresh_blocks=16):
         self._out, self.now_s = [], 100.0
-        self.refreshes = Refreshes(
-            CoreLimits(hash_tokens=1, refreshes=True, **limits), self._out.append
-        )
-        for number in range(count):
-            self.refreshes.enqueue(number, blocks)
+        self.refreshes = Refreshes(1, 1.0, keys_per_unit, refresh_blocks)
+        self.records = [self.arrive(number, blocks) for number in range(count)]
         assert self.steps() == []
 
+    def arrive(self, request, blocks):
+        self.refreshes.enqueue(record := self.refreshes.queue.arrive(request, blocks, 0), blocks)
+        return record
+
     def store(self, blocks, seconds=0.125):
-        self.refreshes.count_store(blocks)
+        self.refreshes.count_transfer(blocks, is_store=True)
         self.now_s += seconds
 
     def step(self, *, has_transfers=True):
-        self._out.clear()
+        self._out = []
         if self.refreshes.are_due(self.now_s):
-            self.refreshes.give_due(self.now_s, self.keys_per_unit, has_transfers=has_transfers)
-        return [one.request for one in self._out if one.occasion is Occasion.RENEWED]
+            self._out = self.refreshes.take_due(self.now_s, has_transfers=has_transfers)
+        return [one.record.request for one in self._out if one.occasion is Occasion.RENEWAL]
 
     def count(self, occasion):
-        """Returns how many commands of a kind the last step had."""
+        """Returns how many refreshes of a kind the last step had."""
         return sum(one.occasion is occasion for one in self._out)
 
     def steps(self):
@@ -60,7 +58,7 @@ def test_a_request_that_has_left_the_queue_is_not_held_again():
     queue = Queue(6)
     queue.store(30)
     queue.step(has_transfers=False)
-    queue.refreshes.release(0)
+    queue.refreshes.release(queue.records[0])
     assert queue.steps() == [4, 3, 2, 1]
     queue.store(25)
     assert queue.steps() == [5, 4, 3, 2, 1]
@@ -70,7 +68,7 @@ def test_what_came_before_a_queue_does_not_count():
     queue = Queue(0)
     queue.store(1000)
     queue.now_s += 1000
-    queue.refreshes.enqueue(0, 80)
+    queue.arrive(0, 80)
     assert queue.steps() == []
 
 
@@ -109,21 +107,14 @@ def test_fast_stores_cannot_flood_the_pool_with_renewals():
     assert 50_000 < renewed / 60 <= 65_536
 
 
-def test_the_core_of_an_old_trace_renews_nothing():
-    queue = Queue(6, renews_holds=False)
-    queue.store(1000)
-    queue.now_s += 1000
-    assert queue.steps() == []
-
-
 def test_stores_make_a_round_due_by_its_blocks_and_its_keys_limit_the_rate():
     queue = Queue(6, 128, keys_per_unit=128)
     queue.store(48, 1.25)
     assert queue.steps() == []
     queue.store(0, 0.25)
     assert queue.steps() == [5, 4, 3, 2, 1, 0]
-    for number in range(6):
-        queue.refreshes.count_keys(number, 512)
+    for record in queue.records:
+        queue.refreshes.count_keys(record.hold, 512)
     queue.store(47)
     assert queue.steps() == []
     queue.store(1, 0)
@@ -137,22 +128,17 @@ class Running:
 
 @pytest.mark.parametrize(
     ("keys_per_unit", "counts"),
-    [(1, [PER_STEP, PER_STEP, 8]), (5, [3, 3, 1]), (20, [1, 1, 1]), (0, [PER_STEP, PER_STEP, 8])],
-    ids=["few keys", "more keys", "most keys", "an old trace"],
+    [(1, [PER_STEP, PER_STEP, 8]), (5, [3, 3, 1]), (20, [1, 1, 1])],
+    ids=["few keys", "more keys", "most keys"],
 )
 def test_all_refreshes_share_the_keys_of_a_step_and_no_kind_starves(keys_per_unit, counts):
     tokens = KEYS_PER_STEP // 32
     queue = Queue(8, tokens, keys_per_unit)
     for number in range(8):
-        queue.refreshes.enqueue(8 + number, tokens)
-        queue.refreshes.refresh(Running(tokens), Occasion.STARTED, queue.now_s)
+        queue.arrive(8 + number, tokens)
+        running = queue.refreshes.queue.arrive(Running(tokens), tokens, 0)
+        queue.refreshes.keep_fresh(running, queue.now_s)
     queue.now_s += 30
     queue.step()
-    kinds = Occasion.WAITING, Occasion.RUNNING, Occasion.RENEWED
+    kinds = Occasion.HOLD, Occasion.RUNNING, Occasion.RENEWAL
     assert list(map(queue.count, kinds)) == counts
-
-
-def test_the_core_of_an_old_trace_counts_blocks():
-    queue = Queue(6, KEYS_PER_STEP, keys_per_unit=0, blocks_per_unit=0.25)
-    queue.now_s += 3
-    assert queue.step() == [5, 4, 3]

@@ -13,8 +13,7 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from umbp.connector.kv.groups import GroupRules
-from umbp.connector.metadata import HashRange, RankFinds
+from umbp.retention.engine import HashRange, PrefixRules
 
 _AWAITING_RENEWALS: Final = 4
 """How many first renewals name all hashes that the prefix shares with a running or ending request,
@@ -31,7 +30,7 @@ class HeldPrefix:
     """
 
     def __init__(
-        self, rules: GroupRules, hashes: Sequence[bytes], others: Iterable[Sequence[bytes]]
+        self, rules: PrefixRules, hashes: Sequence[bytes], others: Iterable[Sequence[bytes]]
     ) -> None:
         groups = sorted(rules.groups, key=lambda one: not one.needs_all_blocks)
         self._groups = [one.index for one in groups]
@@ -60,14 +59,14 @@ class HeldPrefix:
         """
         return bool(self._ends) and hash_count >= self._count
 
-    def note(self, finds: RankFinds) -> None:
+    def note(self, rank: int, hash_indexes: Sequence[int], end: int) -> None:
         """Records at which hashes a rank has states or windows, and where its objects end.
 
         A hash that was found once stays in all renewals, because a lost state may be stored again.
         """
-        hash_indexes = (*finds.hash_indexes, *(at + self._drops for at in finds.hash_indexes))
-        self._found.update(at for at in hash_indexes if at < self._count)
-        self._ends[finds.rank] = finds.end
+        named = (*hash_indexes, *(at + self._drops for at in hash_indexes))
+        self._found.update(at for at in named if at < self._count)
+        self._ends[rank] = end
         self._least_end = min(self._least_end, max(self._ends.values()))
 
     def key_count(self) -> int:

@@ -13,11 +13,10 @@ arrivals, or in *ends*, which count the requests that have run and ended.
 import bisect
 import operator
 from collections import deque
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
-import attrs
-
-from umbp.fsm.request import RequestContext
+from umbp.retention.engine import Request
+from umbp.retention.records import Order, Record
 
 HELD_MAX: Final = 64
 """The most waiting requests that have a hold. These are the first ones of the queue."""
@@ -31,31 +30,7 @@ _CLASS_ENDS: Final = 4
 """How many requests must end with one priority until that priority counts as a *class* of requests,
 and not as one request's deadline."""
 
-Order: TypeAlias = tuple[int, int]
-"""A request's turn: its priority, and the serial number of its arrival. The lowest starts first."""
-
-History: TypeAlias = tuple[list[tuple[int, int]], list[tuple[int, int, int, bool]]]
-"""What an empty ``HoldQueue`` remembers: ``(priority, ends)`` for each recent priority, and
-``(priority, age in ends, ended_priority, is_class)`` for each ``_Arrival``."""
-
 _order_of: Final = operator.attrgetter("order")
-
-
-@attrs.define(eq=False)
-class Ticket:
-    """A request's turn in the queue, which the request keeps through preemptions.
-
-    Attributes:
-        is_urgent: A less urgent request had already ended when this request arrived.
-        tokens: The request's length when it last entered the queue.
-        is_waiting: The request is in the queue now.
-    """
-
-    request: RequestContext
-    order: Order
-    is_urgent: bool
-    tokens: int = 0
-    is_waiting: bool = False
 
 
 class _Arrival(NamedTuple):
@@ -106,9 +81,8 @@ class HoldQueue:
     def __init__(self, unit_tokens: int) -> None:
         self._unit_tokens = unit_tokens
         self._count = 0
-        self._tickets: dict[RequestContext, Ticket] = {}
-        self._waiting: list[Ticket] = []
-        self._wanted: dict[RequestContext, Ticket] | None = {}
+        self._waiting: list[Record] = []
+        self._wanted: dict[Record, None] | None = {}
         self._ends, self._stuck_number = 0, -1
         # How many requests have ended with each recent priority, and the least urgent of these.
         self._ended_priorities: dict[int, int] = {}
@@ -116,46 +90,38 @@ class HoldQueue:
         # The oldest is the most urgent, because an arrival replaces all that are no more urgent.
         self._arrivals: deque[_Arrival] = deque()
 
-    def __contains__(self, request: RequestContext) -> bool:
-        return request in self._tickets and self._tickets[request].is_waiting
+    def arrive(self, request: Request, tokens: int, priority: int) -> Record:
+        """Returns the record of a new request, with its turn by priority and arrival.
 
-    def is_urgent(self, request: RequestContext) -> bool:
-        """Returns whether a request is more urgent than one that had ended before it arrived."""
-        return request in self._tickets and self._tickets[request].is_urgent
-
-    def add(self, request: RequestContext, tokens: int, priority: int = 0) -> None:
-        """Queues a request by priority and arrival. A preempted request gets its old turn back.
-
-        A new request with at least one hash block of ``tokens`` may cost less urgent ones their
-        holds.
+        A request with at least one hash block of ``tokens`` may cost less urgent ones their holds.
         """
-        self.remove(request)
-        if (ticket := self._tickets.get(request)) is None:
-            is_urgent = self._ended_priority is not None and priority < self._ended_priority
-            order, self._count = (priority, self._count), self._count + 1
-            ticket = self._tickets[request] = Ticket(request, order, is_urgent)
-            if tokens >= self._unit_tokens:
-                self._arrive(priority)
-        ticket.tokens, ticket.is_waiting, self._wanted = tokens, True, None
-        bisect.insort(self._waiting, ticket, key=_order_of)
+        is_urgent = self._ended_priority is not None and priority < self._ended_priority
+        order, self._count = (priority, self._count), self._count + 1
+        if tokens >= self._unit_tokens:
+            self._arrive(priority)
+        return Record(request, order, is_urgent)
 
-    def remove(self, request: RequestContext) -> None:
-        """Takes a request out of the queue, if it is there. The request keeps its ticket."""
-        ticket = self._tickets.get(request)
-        if ticket is not None and ticket.is_waiting:
-            ticket.is_waiting, self._wanted = False, None
-            del self._waiting[bisect.bisect_left(self._waiting, ticket.order, key=_order_of)]
+    def add(self, record: Record, tokens: int) -> None:
+        """Queues a new or preempted request at its turn."""
+        self.remove(record)
+        record.tokens, record.is_waiting, self._wanted = tokens, True, None
+        bisect.insort(self._waiting, record, key=_order_of)
 
-    def forget(self, request: RequestContext, *, has_run: bool) -> None:
-        """Removes a request from the queue, and forgets its turn.
+    def remove(self, record: Record) -> None:
+        """Takes a request out of the queue, if it is there. The request keeps its turn."""
+        if record.is_waiting:
+            record.is_waiting, self._wanted = False, None
+            del self._waiting[bisect.bisect_left(self._waiting, record.order, key=_order_of)]
+
+    def forget(self, record: Record, *, has_run: bool) -> None:
+        """Removes an ended request from the queue.
 
         If it ``has_run``, its end and its priority count in the choice of who gets a hold.
         """
-        self.remove(request)
-        ticket = self._tickets.pop(request, None)
-        if ticket is None or not has_run or ticket.tokens < self._unit_tokens:
+        self.remove(record)
+        if not has_run or record.tokens < self._unit_tokens:
             return
-        priority, number = ticket.order
+        priority, number = record.order
         self._ends += 1
         stuck_number = self._count - _STUCK_RATIO * (self._count - number)
         self._stuck_number, self._wanted = max(self._stuck_number, stuck_number), None
@@ -165,10 +131,10 @@ class HoldQueue:
             if len(ended) > HELD_MAX:
                 del ended[next(iter(ended))]
             self._ended_priority = max(ended)
-        if ticket.is_urgent:  # Its conversation will come back, however long this request has run.
+        if record.is_urgent:  # Its conversation will come back, however long this request has run.
             self._arrive(priority)
 
-    def wanted(self) -> dict[RequestContext, Ticket]:
+    def wanted(self) -> dict[Record, None]:
         """Returns the requests that should have holds, in the order in which they will start.
 
         Returns the same dictionary object until the queue changes.
@@ -179,26 +145,8 @@ class HoldQueue:
                 is_recent = self._ends - arrival.ends <= len(self._waiting)
                 if is_recent and first and arrival.priority < first[-1].order[0]:
                     first = [one for one in first if not arrival.passes(one.order)]
-            self._wanted = {one.request: one for one in first}
+            self._wanted = dict.fromkeys(first)
         return self._wanted
-
-    def history(self) -> History:
-        """Returns the recent priorities and arrivals of an empty queue, for a trace's header."""
-        ages = [
-            (one.priority, self._ends - one.ends, one.ended_priority, one.is_class)
-            for one in self._arrivals
-        ]
-        return list(self._ended_priorities.items()), ages
-
-    def restore(self, history: History) -> None:
-        """Sets a new queue's recent priorities and arrivals from ``history``, for a replay."""
-        ended, ages = history
-        self._ended_priorities = dict(ended)
-        self._ended_priority = max(self._ended_priorities, default=None)
-        self._arrivals = deque(
-            _Arrival(priority, -age, -1, highest, is_class)
-            for priority, age, highest, is_class in ages
-        )
 
     def _arrive(self, priority: int) -> None:
         """Records a request's arrival, and drops those that are no more urgent or too old.

@@ -31,15 +31,9 @@ from umbp.connector.vllm_compat import (
     release_text,
 )
 from umbp.fsm import Core, LeasePart, ReuseNeared, TransferLease
-from umbp.fsm.steps import Steps
+from umbp.retention.deferral import STEPS_AHEAD, look_ahead
 
 logger = logging.getLogger(__name__)
-
-_STEPS_AHEAD: Final = 4
-"""umbp stores the free blocks that vLLM may reuse within this many steps."""
-
-_SHARE: Final = 4
-"""umbp looks ahead in vLLM's queue by at most ``1 / _SHARE`` of all blocks, or by one step."""
 
 _QUIET_STEPS_MAX: Final = 1024
 """The most steps without a search of the queue, even if it seems unchanged. umbp cannot notice if a
@@ -109,14 +103,13 @@ class LazyStores:
         *,
         groups: Sequence[Group] = (),
         always: bool = True,
-        steps: Steps[Any] | None = None,
         frees_wait: bool = False,
     ) -> None:
         self._core = core
         self._frees_wait = frees_wait
         self._pool = block_pool
         self._groups = groups
-        self._steps = steps or Steps()
+        self._has_state = any(group.is_state for group in groups)
         self._always = always
         self._step = step_blocks
         self.is_pool_undersized = False
@@ -177,7 +170,7 @@ class LazyStores:
 
         If not, vLLM often overwrites blocks before their deferred stores begin.
         """
-        return bool(2 * self._step <= self._pool.num_gpu_blocks // _SHARE)
+        return 2 * self._step <= look_ahead(self._step, 0, self._pool.num_gpu_blocks)
 
     @property
     def has_deferred(self) -> bool:
@@ -197,7 +190,7 @@ class LazyStores:
         loaded, free = self._blocks_for(load_tokens), self._pool.get_num_free_blocks()
         computed = self._blocks_for(request.num_tokens - local_tokens - load_tokens)
         # The request's later steps cannot wait, and an exclusive pool has evicted its copies.
-        count = loaded + min(computed, self._step * (1 if self._always else _STEPS_AHEAD))
+        count = loaded + min(computed, self._step * (1 if self._always else STEPS_AHEAD))
         search = (count, local_tokens, free)
         # ``loaded`` may be too high for windows and states, so it cannot show that vLLM refuses.
         least = sum(
@@ -271,17 +264,8 @@ class LazyStores:
             self._drop_stale()
 
     def last_step(self) -> int:
-        """Returns the number of the last step that may write a block that is free now.
-
-        A deferred store must wait for that step. Its own record cannot tell the step, because vLLM
-        may have filled the block again, for the same hash.
-        """
-        steps = self._steps
-        if any(group.is_state for group in self._groups):
-            return steps.number  # vLLM frees the copy of a state before the step makes it.
-        if self._frees_wait and steps.under_way:
-            return steps.oldest - 1
-        return steps.number - 1
+        """Returns the number of the step for which a deferred store that begins now must wait."""
+        return self._core.steps.last_writer(has_state=self._has_state, frees_wait=self._frees_wait)
 
     def still_deferred(self, block_hashes: Sequence[bytes], group: Group) -> list[bytes]:
         """Returns the hashes whose block in ``group`` still waits for its deferred store."""
@@ -406,8 +390,8 @@ class LazyStores:
         open stores pin. Returns (hash with group id, block id) for each block to store, in the
         order of the queue.
         """
-        ahead = _STEPS_AHEAD * self._step + self._load_blocks
-        target = max(self._step, min(ahead, self._pool.num_gpu_blocks // _SHARE), wanted)
+        ahead = look_ahead(self._step, self._load_blocks, self._pool.num_gpu_blocks)
+        target = max(self._step, ahead, wanted)
         # Other stores pin blocks that will not come back to the front of the queue.
         pinned = self._core.pinned_blocks if self._open_stores else 0
         depth = max(self._step, target + self._step - pinned)
@@ -499,7 +483,6 @@ def open_lazy_stores(  # noqa: PLR0913 - keyword-only
     step_tokens: int | None,
     *,
     always: bool = True,
-    steps: Steps[Any] | None = None,
     frees_wait: bool = False,
 ) -> LazyStores | None:
     """Returns the engine's ``LazyStores``, or None if the engine cannot defer stores.
@@ -526,6 +509,4 @@ def open_lazy_stores(  # noqa: PLR0913 - keyword-only
         )
         return None
     blocks = step_blocks(groups, step_tokens)
-    return LazyStores(
-        core, block_pool, blocks, groups=groups, always=always, steps=steps, frees_wait=frees_wait
-    )
+    return LazyStores(core, block_pool, blocks, groups=groups, always=always, frees_wait=frees_wait)

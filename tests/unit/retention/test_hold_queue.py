@@ -1,14 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """Which waiting requests are held, and in which order the pool hears of them."""
 
-import json
-
 from hypothesis import given
 from hypothesis import strategies as st
 
-from umbp.fsm import CoreLimits, Occasion
-from umbp.fsm.hold_queue import HELD_MAX
-from umbp.fsm.refreshes import PER_STEP, Refreshes
+from umbp.retention.hold_queue import HELD_MAX
+from umbp.retention.refreshes import PER_STEP, Occasion, Refreshes
 
 TOKENS = 64
 
@@ -17,35 +14,34 @@ class Engine:
     """Requests are names. ``pool`` has the holds as a pool ranks them, the last to evict first."""
 
     def __init__(self):
-        self._out, self._now_s, self.pool = [], 0.0, []
-        limits = CoreLimits(hash_tokens=16, refreshes=True, renews_holds=True)
-        self.refreshes = Refreshes(limits, self._out.append)
+        self._now_s, self.pool, self.records = 0.0, [], {}
+        self.refreshes = Refreshes(16, 1.0, 1.0, 1 << 40)
 
     def arrive(self, name, priority, tokens=TOKENS):
-        self.refreshes.enqueue(name, tokens, priority)
+        self.records[name] = self.refreshes.queue.arrive(name, tokens, priority)
+        self.refreshes.enqueue(self.records[name], tokens)
 
     def start(self, name):
-        self.refreshes.dequeue(name)
-        self.refreshes.release(name)
+        self.refreshes.queue.remove(self.records[name])
+        if self.refreshes.release(self.records[name]):
+            self.pool.remove(name)
 
     def end(self, name, *, has_run=True):
         self.start(name)
-        self.refreshes.forget(name, has_run=has_run)
+        self.refreshes.queue.forget(self.records[name], has_run=has_run)
 
     def serve(self, name, priority, tokens=TOKENS):
         self.arrive(name, priority, tokens)
         self.end(name)
 
     def step(self):
-        if self.refreshes.are_due(self._now_s):
-            self.refreshes.give_due(self._now_s, 1.0)
-        commands, self._out[:] = [*self._out], []
-        for one in commands:
-            if one.occasion in (Occasion.RELEASED, Occasion.ADVANCED) and one.request in self.pool:
-                self.pool.remove(one.request)
-            if one.occasion in (Occasion.WAITING, Occasion.ADVANCED):
-                self.pool.insert(len(self.pool) * (one.occasion is Occasion.WAITING), one.request)
-        return commands
+        due = self.refreshes.take_due(self._now_s) if self.refreshes.are_due(self._now_s) else []
+        for record, occasion, is_advanced in due:
+            if (occasion is Occasion.RELEASE or is_advanced) and record.request in self.pool:
+                self.pool.remove(record.request)
+            if occasion is Occasion.HOLD or is_advanced:
+                self.pool.insert(0 if is_advanced else len(self.pool), record.request)
+        return due
 
     def held(self, *, after_round=False):
         while self.step():
@@ -81,7 +77,7 @@ def test_a_preempted_request_is_held_before_all_that_came_later():
         engine.arrive(name, 0)
     engine.start("a")
     assert engine.held() == ["b", "c"]
-    engine.refreshes.enqueue("a", TOKENS)
+    engine.refreshes.enqueue(engine.records["a"], TOKENS)
     assert engine.held() == ["a", "b", "c"]
 
 
@@ -144,22 +140,10 @@ def test_a_late_deadline_keeps_its_hold_until_it_has_waited_four_times_as_long_a
     assert engine.held() == ["next", "later still"]
 
 
-@given(st.lists(st.integers(0, 3), max_size=20), st.lists(st.integers(0, 3), max_size=6))
-def test_a_new_queue_goes_on_from_the_history_of_an_empty_one(served, waiting):
-    old, new = Engine(), Engine()
-    for number, priority in enumerate(served):
-        old.serve(f"served {number}", priority)
-    new.refreshes.queue.restore(json.loads(json.dumps(old.refreshes.queue.history())))
-    for engine in (old, new):
-        for number, priority in enumerate(waiting):
-            engine.arrive(number, priority)
-    assert new.held() == old.held()
-
-
 def test_a_step_ends_only_a_few_holds_and_renews_none_of_the_others():
     engine = with_backlog(HELD_MAX)
     engine.held()
     engine.serve("chat", 0)
     engine._now_s += 30
-    ended = [(one.request, one.occasion) for one in engine.step()]
-    assert ended == [(HELD_MAX - 1 - at, Occasion.RELEASED) for at in range(PER_STEP)]
+    ended = [(one.record.request, one.occasion) for one in engine.step()]
+    assert ended == [(HELD_MAX - 1 - at, Occasion.RELEASE) for at in range(PER_STEP)]

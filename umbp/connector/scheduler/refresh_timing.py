@@ -4,7 +4,7 @@
 import attrs
 
 from umbp.connector.metadata import StepMetadata
-from umbp.fsm import Core
+from umbp.retention.refreshes import Refreshes
 
 
 @attrs.define(eq=False)
@@ -15,7 +15,7 @@ class RefreshTiming:
     ``steps_under_way`` is how many steps vLLM may have in flight, and the longest delay.
     """
 
-    _core: Core
+    _refreshes: Refreshes
     _steps_under_way: int
     _steps_put_off: int = attrs.field(default=0, init=False)
 
@@ -37,7 +37,7 @@ class RefreshTiming:
             # So could a load from the disk. An overlapped load finds its objects in memory.
             and all(load.overlap is not None for load in metadata.loads)
             # While requests wait, the plans may have a hold that their prefixes need now.
-            and not self._core.refreshes.held
+            and not self._refreshes.held
         )
         self._steps_put_off = self._steps_put_off + 1 if waits else 0
         return waits

@@ -1,0 +1,137 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Passes the engine's facts to ``umbp.retention``, and its proposals to the core and the workers.
+
+No rule for eviction belongs here.
+"""
+
+import math
+from typing import Final
+
+import attrs
+
+from umbp.connector.metadata import RankFinds, RankLoss, RefreshPlan, StepMetadata, pack_ids
+from umbp.connector.scheduler.facts import limits_loads
+from umbp.connector.scheduler.gpu_cache import VllmCache
+from umbp.connector.scheduler.refresh_timing import RefreshTiming
+from umbp.connector.scheduler.views import BlockTable
+from umbp.fsm import Core, LeaseKind, LossFound, NotePhase, Phase, RequestContext, TransferLease
+from umbp.retention.planner import Retention
+from umbp.retention.proposals import Refresh
+
+# Before Python 3.12, access to the members of an enum is slow.
+_WAITING: Final = Phase.WAITING
+_ADMITTED: Final = Phase.ADMITTED
+_STARTED: Final = Phase.STARTED
+_ENDED: Final = Phase.ENDED
+_DRAINED: Final = Phase.DRAINED
+_STORE: Final = LeaseKind.STORE
+
+
+@attrs.define(eq=False)
+class RetentionLink:
+    """Translates between an engine and its ``Retention``."""
+
+    _core: Core
+    _retention: Retention
+    _gpu: VllmCache
+    _timing: RefreshTiming
+
+    def note_phase(self, notice: NotePhase) -> None:
+        retention, request, phase = self._retention, notice.request, notice.phase
+        if phase is _WAITING:
+            retention.queued(request, notice.tokens, notice.priority)
+        elif phase is _ADMITTED:
+            retention.admitted(request)
+        elif phase is _STARTED:
+            retention.started(request, _gpu_tokens(request))
+        elif phase is _DRAINED:
+            retention.drained(request)
+        elif phase is _ENDED or phase is Phase.ABORTED:
+            retention.ended(request, has_blocks=phase is _ENDED)
+        else:
+            retention.outdated(request)
+
+    def note_store(self, lease: TransferLease) -> None:
+        """Tells of a store that begins."""
+        self._retention.policy.count_store(lease.parts)
+
+    def note_transfer(self, lease: TransferLease) -> None:
+        """Tells of a load or store that has ended."""
+        retention, is_store = self._retention, lease.kind is _STORE
+        retention.refreshes.count_transfer(
+            lease.block_count, is_store=is_store, is_refill=lease.is_refill
+        )
+        if lease.is_refill:
+            retention.refilled(lease.source)
+        elif lease.request is None:
+            if lease.epoch == self._core.epoch:
+                retention.offloaded(lease.parts)
+        elif is_store and not lease.failed:
+            retention.stored(lease.request, lease.parts)
+
+    def note_reset(self) -> None:
+        self._retention.pool_emptied()
+
+    def finished(
+        self, context: RequestContext, table: BlockTable, *, is_reusable: bool
+    ) -> LossFound | None:
+        """Tells of a request whose last store is planned, and returns a refill, if one is due.
+
+        Without ``is_reusable``, none of its KV could have been restored.
+        """
+        if context.epoch != self._core.epoch:
+            return None
+        request = context.source
+        # A hybrid's pool may have had the prompt, but no state where the next one leaves it.
+        found: float = max(request.shared_prefix_boundary, 0 if is_reusable else request.num_tokens)
+        if limits_loads(request):
+            found = math.inf
+        return self._gpu.refill(
+            self._retention.finished(
+                context, table, has_blocks=context.is_admitted, found_tokens=found
+            )
+        )
+
+    def lost(self, loss: RankLoss) -> LossFound | None:
+        """Returns an event that stores again what a rank has reported missing, if any."""
+        proposal = self._retention.lost(loss.check_id, loss.hash_indexes)
+        return self._gpu.refill(proposal, may_defer=True)
+
+    def found(self, finds: RankFinds) -> None:
+        if (context := self._core.requests.get(finds.request_id)) is not None:
+            self._retention.found(context, finds.rank, finds.hash_indexes, finds.end)
+
+    def refreshes(
+        self, message: StepMetadata, *, computes: bool, starts_requests: bool
+    ) -> list[RefreshPlan]:
+        """Returns the refreshes that go with a step's transfers. Call it once per step."""
+        self._retention.step(has_transfers=bool(self._core.leases))
+        if self._timing.puts_off(message, computes=computes, starts_requests=starts_requests):
+            return []
+        return [*map(_plan_of, self._retention.take_refreshes())]
+
+
+def _gpu_tokens(request: RequestContext) -> int:
+    """Returns the end of the blocks that a starting request may have got from the GPU."""
+    # A load that began after the lookup's first token has left out blocks of the GPU, too.
+    has_more = request.load_begin_tokens > request.local_tokens
+    # vLLM does not tell the lookup of a hit's end inside a block.
+    has_more |= request.hit_end_tokens < request.planned_tokens
+    return request.planned_tokens if has_more else request.local_tokens
+
+
+def _plan_of(refresh: Refresh) -> RefreshPlan:
+    hashes = refresh.hashes
+    return RefreshPlan(
+        refresh.request_id,
+        refresh.use.value,
+        len(hashes[0]) if hashes else 0,
+        b"".join(hashes),
+        refresh.ranges if hashes else [],
+        refresh.priority,
+        refresh.check_id,
+        refresh.tail_counts,
+        refresh.is_renewal,
+        pack_ids(refresh.hash_indexes) if refresh.hash_indexes else b"",
+        refresh.ignores_disk,
+    )
