@@ -79,7 +79,7 @@ def live_through(core: Core, request_id: str, now_s: float) -> None:
     core.step(LookupAsked(request_id, SOURCE, 0, PROMPT - 1, PROMPT), now_s)
     request: Any = core.requests[request_id]
     core.step(LookupAnswered(request_id, request.question_id, LOADED), now_s)
-    load: Any = core.step(LoadAdmitted(request_id, 0, LOADED, BLOCKS, False), now_s)[0]
+    load: Any = core.step(LoadAdmitted(request_id, 0, LOADED, BLOCKS, False), now_s)[-1]
     core.step(LeaseSent(load.lease.job_id), now_s)
     core.step(RankSucceeded(load.lease.job_id, 0), now_s)
     store: Any = core.step(BlocksFilled(request_id, LOADED, PROMPT, BLOCKS), now_s)[0]

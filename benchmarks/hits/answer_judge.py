@@ -159,7 +159,7 @@ class _Load:
             found = on_gpu + pool.found(text[on_gpu:end])
             computed[2 * now > len(self._requests)] += end - found
             prompt = text[:end].tolist() if models else []
-            is_kept = models[engine].keeps_answer(prompt, tokens=end) if models else bool(keeps)
+            is_kept = models[engine].stores_decode_kv() if models else bool(keeps)
             kept = text if is_kept else text[:end]
             stored += len(kept) - end
             pool.use(kept, now)

@@ -70,6 +70,7 @@ class Engine:
 
     def __init__(self, core: Core, block_count: int, *, prompt_blocks: int = PROMPT_BLOCKS) -> None:
         self.core = core
+        core.stores_keep_up = False  # Copies lag, so the limit on pins holds for all stores.
         self.now_s = 0.0
         self.block_count = block_count
         self.prompt_blocks = prompt_blocks

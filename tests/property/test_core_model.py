@@ -63,6 +63,7 @@ class Pair:
 
     def __init__(self, limits: CoreLimits) -> None:
         self.core = Core(limits)
+        self.core.stores_keep_up = False  # Copies lag, so the limit on pins holds for all stores.
         self.model = Model(limits)
         self.now_s = 0.0
 

@@ -154,7 +154,7 @@ CORE_FIELDS = (
     "limits epoch requests leases loads parked_loads reserved_blocks other_loads "
     "asked_blocks store_waits postponed "
     "filling counters quarantine deadlines pinned_blocks stores_keep_up sync_loads "
-    "local_cache_is_stale now_s _all_ranks _table _submitted_s _out emit next_id _handlers "
-    # Only the connector calls these. ``exhaustive_admission`` and the simulator search them.
-    "steps store_queue queue"
+    "local_cache_is_stale now_s _all_ranks _table _submitted_s _out emit next_id "
+    # Only the connector calls the next three. ``exhaustive_admission`` searches them.
+    "steps store_queue queue _handlers"
 )

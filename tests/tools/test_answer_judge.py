@@ -110,7 +110,7 @@ class Regretful:
     def __init__(self):
         self.found = []
 
-    def keeps_answer(self, hashes, tokens):
+    def stores_decode_kv(self):
         return True
 
     def observe(self, hashes, answer, found, **_):

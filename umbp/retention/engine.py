@@ -29,10 +29,14 @@ class PoolBlocks(NamedTuple):
 class Source(Protocol):
     """The engine's own object of a request."""
 
-    block_hashes: Sequence[bytes]
-    num_prompt_tokens: int
-    num_computed_tokens: int
-    num_preemptions: int
+    @property
+    def block_hashes(self) -> Sequence[bytes]: ...
+    @property
+    def num_prompt_tokens(self) -> int: ...
+    @property
+    def num_computed_tokens(self) -> int: ...
+    @property
+    def num_preemptions(self) -> int: ...
 
 
 class Request(Protocol):

@@ -33,6 +33,7 @@ class Holds:
         """Proposes a repeat of a hold, with fewer hashes if ``HeldPrefix`` allows."""
         request, held = record.request, record.hold.prefix if record.hold else None
         hashes = request.source.block_hashes
+        refresh: Refresh
         if held is None or not held.is_known(len(hashes)):
             refresh = self._whole(record)
         else:
@@ -80,7 +81,7 @@ class Holds:
     def _whole(self, record: Record) -> Refresh:
         rules, hash_count = self._rules, len(record.request.source.block_hashes)
         ranges = rules.used_ranges(0, hash_count * rules.hash_tokens)
-        refresh = self._outbox.add(record.request, PrefixUse.WAITING, ranges)
+        refresh: Refresh = self._outbox.add(record.request, PrefixUse.WAITING, ranges)
         if rules.is_fine:
             refresh.hash_indexes = range(hash_count)
         return refresh

@@ -283,7 +283,8 @@ class Retention:
         """
         if run.priority is None:
             return None
-        rules, hashes, refresh = self._rules, request.source.block_hashes, None
+        rules, hashes = self._rules, request.source.block_hashes
+        refresh: Refresh | None = None
         if not (run.is_evict_first and rules.is_simple):
             ranges = rules.used_ranges(run.resumed_tokens, len(hashes) * rules.hash_tokens)
             refresh = self._outbox.add(request, PrefixUse.IDLE, ranges)

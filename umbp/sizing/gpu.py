@@ -9,12 +9,13 @@ from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Sequence
 from typing import Final, Generic, TypeVar
 
+from umbp.retention.deferral import look_ahead
 from umbp.sizing.log import Log, Progress, quiet, tracked
 
 Key = TypeVar("Key", bound=Hashable)
 
-_AHEAD_TOKENS: Final = 5 * 8192
-"""How many tokens before its reuse ``retention/lazy.py`` stores a block, with vLLM's usual step."""
+_STEP_TOKENS: Final = 8192
+"""vLLM's usual step."""
 
 
 class PrefixCache(Generic[Key]):
@@ -56,7 +57,8 @@ def unshared_blocks(log: Log, gpu_tokens: int) -> int:
     The pool has the others, because a few steps or one large load may soon take their memory.
     """
     lengths = sorted(request.prompt_tokens for request in log.requests) or [0]
-    ahead = min(_AHEAD_TOKENS + lengths[len(lengths) * 9 // 10], gpu_tokens // 4)
+    # The step that computes a request takes blocks as its load does.
+    ahead = look_ahead(_STEP_TOKENS, lengths[len(lengths) * 9 // 10] + _STEP_TOKENS, gpu_tokens)
     return (gpu_tokens - ahead) // log.block_tokens
 
 

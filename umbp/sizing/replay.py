@@ -1,19 +1,20 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Replays a log on the cache manager and the eviction policy of backend ``memory``, without KV.
+"""Replays a log with ``umbp.retention`` and the cache manager of backend ``memory``, without KV.
 
-It makes the calls that the connector makes in an engine, for one request at a time.
+It plays the engine, for one request at a time, and decides nothing about what the pool keeps.
 """
 
-import itertools
 from collections.abc import Sequence
-from typing import Final, cast
+from typing import Final
 
-from umbp.backends.base import Prefix, PrefixUse
+from umbp.backends.base import Prefix
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.cache.policies.priority import PriorityPolicy
-from umbp.retention.learning import ReuseModel
-from umbp.sizing.gpu import PrefixCache, leading, unshared_blocks
+from umbp.retention.engine import PoolBlocks
+from umbp.retention.planner import Retention
+from umbp.sizing.engine import DenseRules, ReplayedCache, ReplayedRequest
+from umbp.sizing.gpu import leading, unshared_blocks
 from umbp.sizing.log import Log, Progress, quiet, tracked
 
 UNLIMITED_BYTES: Final = 1 << 62
@@ -47,30 +48,27 @@ def restored_blocks(
     room = min(pool_blocks, sum(len(request.keys) for request in log.requests))
     if not room:
         return [0] * len(hits)
-    pool = _Pool(room, pool_blocks, gpu_tokens // size, unshared_blocks(log, gpu_tokens))
+    longest = max(len(request.keys) for request in log.requests)
+    gpu = ReplayedCache(size, gpu_tokens // size, unshared_blocks(log, gpu_tokens), longest)
+    engine = _Engine(gpu, room, pool_blocks)
     blocks = []
     for request, hit in zip(tracked(log.requests, "replaying", progress), hits, strict=True):
         keys = request.keys[:]
-        found = pool.load(keys[hit : log.reusable_blocks(request)])
-        pool.run(keys, hit, hit + found, request.prompt_tokens // size, request.prompt_tokens)
+        found = engine.load(keys[hit : log.reusable_blocks(request)])
+        engine.run(keys, hit, hit + found, request.prompt_tokens)
         blocks.append(found)
     return blocks
 
 
-class _Pool:
-    """The pool, and the part of the connector that decides what to store in it.
+class _Engine:
+    """An engine and its pool. ``room`` is less than ``pool_blocks`` if the log cannot fill that."""
 
-    ``room`` is less than ``pool_blocks`` if the log cannot fill the pool.
-    """
-
-    def __init__(self, room: int, pool_blocks: int, gpu_blocks: int, unshared: int) -> None:
+    def __init__(self, gpu: ReplayedCache, room: int, pool_blocks: int) -> None:
+        self._gpu, self._block_tokens = gpu, gpu.block_tokens
         self._manager = LocalManager(room * _OBJECT_BYTES, PriorityPolicy)
         self._manager.register([_OBJECT_BYTES])
-        # As in an engine, only a pool that can be exclusive gives up outputs.
-        self._model = ReuseModel(gpu_blocks, gpu_blocks and pool_blocks, capacity=pool_blocks)
-        self._gpu: PrefixCache[bytes] = PrefixCache(unshared)
-        # Blocks to store before the GPU drops them, with their priorities.
-        self._deferred: dict[bytes, float] = {}
+        pool = PoolBlocks(pool_blocks, pool_blocks if gpu.block_count else 0)
+        self._retention = Retention(DenseRules(gpu.block_tokens), gpu, pool, 1.0, lambda: 0.0)
 
     def load(self, keys: Sequence[bytes]) -> int:
         """Loads the blocks up to the first one that the pool lacks, and returns their number."""
@@ -79,46 +77,45 @@ class _Pool:
             manager.complete_load(manager.prepare_load([Chain(keys[:found], _OBJECT_BYTES)]).ticket)
         return found
 
-    def run(
-        self, keys: Sequence[bytes], hit: int, resumed: int, prompt_end: int, tokens: int
-    ) -> None:
+    def run(self, keys: Sequence[bytes], hit: int, resumed: int, prompt_tokens: int) -> None:
         """Runs a request that has ``hit`` blocks on the GPU, and computes from ``resumed``."""
-        model, refresh, deferred = self._model, self._manager.refresh, self._deferred
-        is_exclusive, defers = model.is_exclusive, model.is_too_small
-        has_lost, keeps_output = False, model.stores_decode_kv()
-        on_gpu, keys = keys, keys if keeps_output else keys[:prompt_end]
-        if is_exclusive:
-            refresh(Prefix(keys[:resumed], PrefixUse.SPARE))
-        elif hit:
-            has_lost = not all(refresh(Prefix(keys[:hit], PrefixUse.RUNNING)))
-        if not defers:
-            self._store(keys, resumed, prompt_end)
-            self._store(keys, 0, hit if has_lost else 0)
-            self._store(keys, prompt_end, len(keys))
-        prompt, said = keys[:prompt_end], on_gpu[prompt_end:]
-        priority = model.observe(prompt, said, is_kept=keeps_output, tokens=tokens, on_gpu=hit)
-        refresh(
-            Prefix(keys, PrefixUse.SPARE if is_exclusive else PrefixUse.IDLE, priority=priority)
+        retention, size = self._retention, self._block_tokens
+        prompt_end = min(prompt_tokens // size, len(keys))
+        end = len(keys) if retention.policy.stores_decode_kv() else prompt_end
+        request = ReplayedRequest(
+            keys, prompt_tokens, len(keys) * size, hit * size, resumed * size, end * size
         )
-        for key in keys if is_exclusive else deferred.keys() & keys:
-            deferred[key] = max(priority, deferred.get(key, priority))
-        self._give_up_outputs()
-        evicted = filter(deferred.__contains__, self._gpu.use(on_gpu))
-        for earned, run in itertools.groupby(evicted, deferred.pop):
-            due = list(run)[::-1]
-            self._store(due, 0, len(due))
-            refresh(Prefix(due, PrefixUse.IDLE, priority=earned))
+        retention.queued(request, prompt_tokens)
+        retention.admitted(request)
+        retention.started(request, request.local_tokens)
+        lost_end = self._refresh()
+        if self._gpu.defers:
+            self._gpu.defer([*keys[:lost_end], *keys[resumed:end]])
+        else:
+            self._store(keys, resumed, prompt_end)
+            self._store(keys, 0, lost_end)
+            self._store(keys, prompt_end, end)
+        request.planned_tokens = request.store_end_tokens
+        retention.finished(request, keys, has_blocks=True)
+        retention.ended(request, has_blocks=True)
+        retention.drained(request)
+        self._refresh()
+        if (due := self._gpu.use(keys)) is not None:
+            self._store(due.block_hashes[::-1], 0, len(due.block_ids))
+            retention.offloaded([due])
+            self._refresh()
 
-    def _give_up_outputs(self) -> None:
-        for dropped in self._model.take_dropped():
-            output = cast("Sequence[bytes]", dropped.hashes)
-            if dropped.priority is not None:
-                self._manager.refresh(Prefix(output, PrefixUse.IDLE, priority=dropped.priority))
-                continue
-            self._manager.refresh(Prefix(output, PrefixUse.SPARE))
-            if not self._model.stores_decode_kv():
-                for key in output:
-                    self._deferred.pop(key, None)
+    def _refresh(self) -> int:
+        """Gives the pool its refreshes. Returns the end of the blocks to store again, or 0."""
+        lost_end = 0
+        for one in self._retention.take_refreshes():
+            # With one group of full attention, a refresh names all its hashes.
+            found = self._manager.refresh(Prefix(one.hashes, one.use, priority=one.priority))
+            if one.check_id and not all(found):
+                missing = [at for at, is_there in enumerate(found) if not is_there]
+                refill = self._retention.lost(one.check_id, {0: missing})
+                lost_end = refill.end_tokens // self._block_tokens if refill else 0
+        return lost_end
 
     def _store(self, keys: Sequence[bytes], begin: int, end: int) -> None:
         if begin < end:

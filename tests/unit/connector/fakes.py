@@ -69,6 +69,7 @@ class FakeRequest:
     mm_features: Sequence[Any] = ()
     prompt_embeds: Any = None
     shared_prefix_boundary: int = 0
+    num_preemptions: int = 0
     status: Any = attrs.field(factory=lambda: types.SimpleNamespace(name="WAITING"))
 
     @classmethod

@@ -456,7 +456,7 @@ def test_at_rest_a_subscriber_knows_exactly_what_all_ranks_hold(seed: int) -> No
     for number in range(60):
         if number < 40 and random_.random() < 0.6:
             request = EventRequest.of(f"r{number}", random_.randrange(1, 4) * UNIT_TOKENS + 1)
-            first = random_.randrange(10)
+            first = 3 * random_.randrange(4)  # A hash names one prefix.
             request.block_hashes = [
                 block_hash(first + at) for at in range(len(request.block_hashes))
             ]

@@ -92,7 +92,7 @@ class Memory:
 
     def end(self, lease: TransferLease, *, succeeded: bool = True) -> None:
         answer = RankSucceeded if succeeded else RankFailed
-        (command,) = self.core.step(answer(lease.job_id, 0), 0.0)
+        command, _ = self.core.step(answer(lease.job_id, 0), 0.0)
         self.pins.release(command.lease)
         self.lazy.put_back(command.lease)
 

@@ -55,6 +55,8 @@ class Driver:
 
     def __init__(self, **limits: Any) -> None:
         self.core = Core(CoreLimits(hash_tokens=UNIT, **limits))
+        # The limit on pins bounds all stores together only while copies lag.
+        self.core.stores_keep_up = "pinned_blocks_max" not in limits
         self.now_s = 0.0
         self.notices: list[Notice] = []
 

@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The two ghost caches decide whether to store outputs. answer_judge.py judges random traffic."""
 
-import importlib
 
 import pytest
 
@@ -268,12 +267,3 @@ def test_the_model_remembers_no_more_outputs_than_a_pool_can_have(monkeypatch):
     assert len(outputs._back) <= 64 // 2
     model.reset()
     assert not any((outputs._by_key, outputs._back, *outputs._stored))
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "name"),
-    [("answers", "outputs", "Dropped"), ("size_judge", "size_judge", "SizeJudge")],
-)
-def test_the_modules_keep_their_old_paths(old, new, name):
-    moved, module = map(importlib.import_module, (f"umbp.{old}", f"umbp.retention.learning.{new}"))
-    assert getattr(moved, name) is getattr(module, name)

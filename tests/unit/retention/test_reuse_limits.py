@@ -15,8 +15,9 @@ import pytest
 from umbp.retention.learning import HitEnds, Queued, ReuseModel
 from umbp.retention.learning.remnants import Remnant, Remnants
 from umbp.retention.learning.stack import TwoStacks
+from umbp.sizing.engine import ReplayedCache
 from umbp.sizing.gpu import PrefixCache, leading
-from umbp.sizing.replay import _Pool
+from umbp.sizing.replay import _Engine
 
 HISTORY, GPU = 256, 50
 NUMBERS = itertools.count()
@@ -233,12 +234,13 @@ def computed_by_lru(requests, size):
 
 def computed_by_umbp(requests, size):
     """Runs the cache manager and the policy of backend ``memory``."""
-    pool, computed = _Pool(size, size, GPU, GPU), 0
+    gpu = ReplayedCache(16, GPU, GPU, max(len(prompt + output) for prompt, output in requests))
+    pool, computed = _Engine(gpu, size, size), 0
     for number, (prompt, output) in enumerate(requests):
-        hit = pool._gpu.hit(prompt)
+        hit = gpu.cached.hit(prompt)
         found = hit + pool.load(prompt[hit:])
         computed += len(prompt) - found
-        pool.run(prompt + output, hit, found, len(prompt), 16 * len(prompt) + number % 16)
+        pool.run(prompt + output, hit, found, 16 * len(prompt) + number % 16)
     return computed
 
 

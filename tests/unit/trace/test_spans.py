@@ -106,7 +106,7 @@ def result(core: SpannedCore, event: Any, now_s: float, **fields: Any) -> None:
 
 
 def load(core: Core, now_s: float) -> int:
-    (command,) = core.step(LoadAdmitted("a", 0, 32, PARTS, False), now_s)
+    *_, command = core.step(LoadAdmitted("a", 0, 32, PARTS, False), now_s)
     job_id: int = command.lease.job_id  # type: ignore[union-attr]
     core.step(LeaseSent(job_id), now_s + 0.25)
     return job_id

@@ -49,6 +49,7 @@ from umbp.fsm import (
 )
 from umbp.trace.codec import EVENTS, decode_event, encode_event
 from umbp.trace.perfetto import as_perfetto
+from umbp.trace.recorder import FORMAT
 from umbp.trace.replay import Played, play
 from umbp.trace.story import tell
 
@@ -319,7 +320,7 @@ def test_the_command_shows_differences(path: Path, capsys: pytest.CaptureFixture
 
 
 def of_format(path: Path) -> None:
-    path.write_text('{"umbp_trace": 9, "umbp": "7.0"}\n')
+    path.write_text('{"umbp_trace": 99, "umbp": "7.0"}\n')
 
 
 @pytest.mark.parametrize(
@@ -330,7 +331,7 @@ def of_format(path: Path) -> None:
         (lambda path: path.write_text(""), "is empty"),
         (lambda path: path.write_text("{"), "is empty"),
         (lambda path: path.write_text("[1]\n{}"), "line 1: not a line of a trace"),
-        (of_format, "the trace has format 9, and this umbp plays 1 to 8; use umbp 7.0"),
+        (of_format, f"format 99, and this umbp plays 1 to {FORMAT}; use umbp 7.0"),
     ],
 )
 def test_wrong_files_are_one_line(

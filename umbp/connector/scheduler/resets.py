@@ -14,8 +14,8 @@ from umbp.connector.identity.epoch_watch import EpochWatch
 from umbp.connector.metadata import ModelChange
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.invalidation import Invalidation
+from umbp.connector.scheduler.retention import RetentionLink
 from umbp.errors import BackendError
-from umbp.retention.planner import Retention
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ class Resets:
     """
 
     _driver: CoreDriver
-    _retention: Retention
+    _retention: RetentionLink
     _shared_epoch: EpochSource | None
     _invalidation: Invalidation
     model_version: int = attrs.field(default=0, init=False)
@@ -148,4 +148,4 @@ class Resets:
 
     def cache_emptied(self) -> None:
         self.last_job_id = max(self._driver.core.leases, default=0)
-        self._retention.gpu_emptied()
+        self._retention.note_gpu_reset()

@@ -4,8 +4,11 @@
 No rule for eviction belongs here.
 """
 
+import functools
+import logging
 import math
-from typing import Final
+from collections.abc import Callable
+from typing import Final, TypeVar, cast
 
 import attrs
 
@@ -17,6 +20,9 @@ from umbp.connector.scheduler.views import BlockTable
 from umbp.fsm import Core, LeaseKind, LossFound, NotePhase, Phase, RequestContext, TransferLease
 from umbp.retention.planner import Retention
 from umbp.retention.proposals import Refresh
+from umbp.utils.failure_log import FailureLog
+
+logger = logging.getLogger(__name__)
 
 # Before Python 3.12, access to the members of an enum is slow.
 _WAITING: Final = Phase.WAITING
@@ -26,16 +32,46 @@ _ENDED: Final = Phase.ENDED
 _DRAINED: Final = Phase.DRAINED
 _STORE: Final = LeaseKind.STORE
 
+_Method = TypeVar("_Method", bound=Callable[..., object])
+
+
+def _costs_only_hits(method: _Method) -> _Method:
+    """Makes a method of ``RetentionLink`` log an error and return None, instead of raising it."""
+
+    @functools.wraps(method)
+    def contained(link: "RetentionLink", *arguments: object) -> object:
+        try:
+            return method(link, *arguments)
+        except Exception as error:
+            link.note_error(error)
+            return None
+
+    return cast("_Method", contained)
+
 
 @attrs.define(eq=False)
 class RetentionLink:
-    """Translates between an engine and its ``Retention``."""
+    """Translates between an engine and its ``Retention``.
+
+    An error in retention stops the engine only if it is ``strict``, as in tests.
+    """
 
     _core: Core
     _retention: Retention
     _gpu: VllmCache
     _timing: RefreshTiming
+    _strict: bool
+    _failures: FailureLog = attrs.field(init=False)
 
+    def __attrs_post_init__(self) -> None:
+        self._failures = FailureLog(logger, "the pool may keep the wrong KV; report this error")
+
+    def note_error(self, error: Exception) -> None:
+        if self._strict:
+            raise error
+        self._failures.note(repr(error))
+
+    @_costs_only_hits
     def note_phase(self, notice: NotePhase) -> None:
         retention, request, phase = self._retention, notice.request, notice.phase
         if phase is _WAITING:
@@ -51,10 +87,12 @@ class RetentionLink:
         else:
             retention.outdated(request)
 
+    @_costs_only_hits
     def note_store(self, lease: TransferLease) -> None:
         """Tells of a store that begins."""
         self._retention.policy.count_store(lease.parts)
 
+    @_costs_only_hits
     def note_transfer(self, lease: TransferLease) -> None:
         """Tells of a load or store that has ended."""
         retention, is_store = self._retention, lease.kind is _STORE
@@ -69,11 +107,17 @@ class RetentionLink:
         elif is_store and not lease.failed:
             retention.stored(lease.request, lease.parts)
 
+    @_costs_only_hits
     def note_reset(self) -> None:
         self._retention.pool_emptied()
 
+    @_costs_only_hits
+    def note_gpu_reset(self) -> None:
+        self._retention.gpu_emptied()
+
+    @_costs_only_hits
     def finished(
-        self, context: RequestContext, table: BlockTable, *, is_reusable: bool
+        self, context: RequestContext, table: BlockTable, is_reusable: bool
     ) -> LossFound | None:
         """Tells of a request whose last store is planned, and returns a refill, if one is due.
 
@@ -92,23 +136,23 @@ class RetentionLink:
             )
         )
 
+    @_costs_only_hits
     def lost(self, loss: RankLoss) -> LossFound | None:
         """Returns an event that stores again what a rank has reported missing, if any."""
         proposal = self._retention.lost(loss.check_id, loss.hash_indexes)
         return self._gpu.refill(proposal, may_defer=True)
 
+    @_costs_only_hits
     def found(self, finds: RankFinds) -> None:
         if (context := self._core.requests.get(finds.request_id)) is not None:
             self._retention.found(context, finds.rank, finds.hash_indexes, finds.end)
 
-    def refreshes(
-        self, message: StepMetadata, *, computes: bool, starts_requests: bool
-    ) -> list[RefreshPlan]:
-        """Returns the refreshes that go with a step's transfers. Call it once per step."""
+    @_costs_only_hits
+    def add_refreshes(self, message: StepMetadata, computes: bool, starts_requests: bool) -> None:
+        """Adds the refreshes that go with a message's transfers. Call it once per step."""
         self._retention.step(has_transfers=bool(self._core.leases))
-        if self._timing.puts_off(message, computes=computes, starts_requests=starts_requests):
-            return []
-        return [*map(_plan_of, self._retention.take_refreshes())]
+        if not self._timing.puts_off(message, computes=computes, starts_requests=starts_requests):
+            message.refreshes = [*map(_plan_of, self._retention.take_refreshes())]
 
 
 def _gpu_tokens(request: RequestContext) -> int:

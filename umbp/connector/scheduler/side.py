@@ -76,7 +76,7 @@ class SchedulerSide:
     Args:
         lookups: Asks the backend which blocks are stored. None if this engine loads no KV.
         lazy_step_tokens: The most tokens in a step, or None if umbp never defers a store.
-        strict: Whether an event that the core refuses raises an error, instead of being logged.
+        strict: Whether a refused event or an error in retention raises, instead of being logged.
         lazy_offload: Whether umbp always defers stores, and not only for an exclusive pool.
         exclusive_blocks: The pool's capacity if the pool can be exclusive, else 0.
         steps_under_way: How many steps vLLM may have planned and not yet received.
@@ -176,7 +176,7 @@ class SchedulerSide:
         pool = PoolBlocks(self._capacity_blocks, self._exclusive_blocks)
         self.retention = Retention(rules, gpu, pool, core.limits.blocks_per_unit, self._clock)
         self._refresh_timing = RefreshTiming(self.retention.refreshes, self._steps_under_way)
-        self._link = RetentionLink(core, self.retention, gpu, self._refresh_timing)
+        self._link = RetentionLink(core, self.retention, gpu, self._refresh_timing, self._strict)
         self._rules, self._block_pool, self._pins = rules, block_pool, BlockPins(block_pool)
         cut = (one.block_tokens for one in rules.groups if one.is_fine and not one.is_state)
         self._options = attrs.evolve(
@@ -266,7 +266,7 @@ class SchedulerSide:
             scheduler=scheduler,
             runner_rewinds=self._runner_rewinds,
         )
-        self._resets = Resets(self._driver, self.retention, self._shared_epoch, invalidation)
+        self._resets = Resets(self._driver, self._link, self._shared_epoch, invalidation)
         self._outcomes = Outcomes(
             driver=self._driver, rules=rules, invalidation=invalidation, scheduler=scheduler
         )
@@ -387,7 +387,7 @@ class SchedulerSide:
         is_reusable = self._options.reusable.end_tokens(request) > 0
         if self._disk is not None:
             self.retention.policy.is_disk_slow = self._disk.judge_reads(request.num_tokens)
-        self._driver.give(self._link.finished(context, block_ids, is_reusable=is_reusable))
+        self._driver.give(self._link.finished(context, block_ids, is_reusable))
         if self._capacity_misses is not None:
             self._capacity_misses.finished(context, block_ids)
         sizes = {self._rules.hash_tokens, *(group.block_tokens for group in self._rules.groups)}
@@ -450,9 +450,7 @@ class SchedulerSide:
         )
         if self._explainer is not None:
             self._explainer.refused(message.refused)
-        message.refreshes = self._link.refreshes(
-            message, computes=computes, starts_requests=starts.any_computes
-        )
+        self._link.add_refreshes(message, computes, starts.any_computes)
         message.shuts_down = not core.store_queue.is_limited
         message.reset_job_id = self._resets.last_job_id
         message.was_reset = core.queue.weight_checks.tells_of_reset(message.number)

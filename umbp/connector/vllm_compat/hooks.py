@@ -374,7 +374,7 @@ HOOKS: Final = (
          ask="a small record of a request from which a connector can make KV events"),
     Hook(_POOL, "evict stored blocks first",
          _LAZY, Stake.HITS, writes="free_block_queue",
-         where="connector/scheduler/retention/lazy.py", ask=_ASK_QUEUE),
+         where="connector/scheduler/lazy.py", ask=_ASK_QUEUE),
     Hook(_POOL, "evict the end of a prompt first, also if a store has pinned it",
          "cases/test_eviction_order.py", Stake.HITS, writes="free_block_queue",
          where="connector/scheduler/block_pool.py", ask=_ASK_QUEUE),

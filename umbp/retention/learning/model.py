@@ -286,10 +286,6 @@ class ReuseModel:
         """Returns whether decode KV should be stored now, as ``GhostCaches`` judges it."""
         return self._ghost_caches.stores_outputs
 
-    def keeps_answer(self, hashes: Sequence[Hashable] = (), *, tokens: int = 0) -> bool:
-        """Returns ``stores_decode_kv()``, under its name in earlier releases."""
-        return self.stores_decode_kv()
-
     def take_dropped(self) -> list[Dropped]:
         """Returns the next stored outputs that the pool should evict first, or keep after all.
 
