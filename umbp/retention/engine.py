@@ -31,12 +31,6 @@ class Source(Protocol):
 
     @property
     def block_hashes(self) -> Sequence[bytes]: ...
-    @property
-    def num_prompt_tokens(self) -> int: ...
-    @property
-    def num_computed_tokens(self) -> int: ...
-    @property
-    def num_preemptions(self) -> int: ...
 
 
 class Request(Protocol):
@@ -51,6 +45,23 @@ class Request(Protocol):
 
     @property
     def source(self) -> Source: ...
+
+
+class Ending(NamedTuple):
+    """What the engine knows of a request when it finishes.
+
+    Attributes:
+        table: Its blocks.
+        found_tokens: So many first tokens do not count as missed, even if it has computed them.
+        has_blocks: False if it was aborted in the queue.
+    """
+
+    table: Blocks
+    prompt_tokens: int
+    computed_tokens: int
+    was_preempted: bool = False
+    found_tokens: float = 0
+    has_blocks: bool = True
 
 
 class Part(Protocol):
@@ -127,7 +138,7 @@ class GpuCache(Protocol):
     def defer_again(self, request: Any, table: Blocks | None) -> bool:
         """Defers new stores of a request's blocks of full attention. Returns whether it did.
 
-        ``table`` is what ``Retention.finished`` has got, or None for a request that runs.
+        ``table`` is that of its ``Ending``, or None for a request that runs.
         """
 
     def defer_stored(self, request: Any, parts: Any) -> bool:

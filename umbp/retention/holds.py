@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from umbp.prefix_use import PrefixUse
 from umbp.retention.engine import PrefixRules
-from umbp.retention.proposals import Outbox, Refresh
+from umbp.retention.proposals import Refresh, UnsentRefreshes
 from umbp.retention.records import Record
 from umbp.retention.refreshes import KEYS_PER_STEP, PER_STEP
 from umbp.retention.renewals import HeldPrefix
@@ -16,9 +16,9 @@ from umbp.retention.renewals import HeldPrefix
 class Holds:
     """Chooses the hashes of each hold and renewal. ``Refreshes`` says when they are due."""
 
-    def __init__(self, rules: PrefixRules, outbox: Outbox) -> None:
+    def __init__(self, rules: PrefixRules, unsent: UnsentRefreshes) -> None:
         self._rules = rules
-        self._outbox = outbox
+        self._unsent = unsent
         # The holds that lack objects which were stored since the last step.
         self._outdated: dict[Record, None] = {}
 
@@ -33,13 +33,12 @@ class Holds:
         """Proposes a repeat of a hold, with fewer hashes if ``HeldPrefix`` allows."""
         request, held = record.request, record.hold.prefix if record.hold else None
         hashes = request.source.block_hashes
-        refresh: Refresh
         if held is None or not held.is_known(len(hashes)):
             refresh = self._whole(record)
         else:
             hash_indexes, ranges = held.renew()
             named = [hashes[at] for at in hash_indexes]
-            refresh = self._outbox.add(request, PrefixUse.WAITING, ranges, named)
+            refresh = self._unsent.propose(request, PrefixUse.WAITING, ranges, named)
             refresh.hash_indexes = hash_indexes
         refresh.is_renewal = True
         return refresh
@@ -47,7 +46,7 @@ class Holds:
     def end(self, record: Record) -> None:
         """Proposes a refresh without keys, which ends a hold."""
         self._outdated.pop(record, None)
-        self._outbox.add(record.request, PrefixUse.RUNNING, [], ())
+        self._unsent.propose(record.request, PrefixUse.RUNNING, [], ())
 
     def note_stored(self, held: Sequence[Record], block_hash: bytes, hash_index: int) -> None:
         """Marks the holds that need a block which a deferred store has just brought.
@@ -66,7 +65,7 @@ class Holds:
         """
         if not self._outdated:
             return
-        ranges = (one for refresh in self._outbox.refreshes for one in refresh.ranges)
+        ranges = (one for refresh in self._unsent.refreshes for one in refresh.ranges)
         room_keys = KEYS_PER_STEP - sum(len(range(*bounds)) for _, *bounds in ranges)
         for turn, record in enumerate(itertools.islice(self._outdated, PER_STEP)):
             hash_count = len(record.request.source.block_hashes)
@@ -81,7 +80,7 @@ class Holds:
     def _whole(self, record: Record) -> Refresh:
         rules, hash_count = self._rules, len(record.request.source.block_hashes)
         ranges = rules.used_ranges(0, hash_count * rules.hash_tokens)
-        refresh: Refresh = self._outbox.add(record.request, PrefixUse.WAITING, ranges)
+        refresh = self._unsent.propose(record.request, PrefixUse.WAITING, ranges)
         if rules.is_fine:
             refresh.hash_indexes = range(hash_count)
         return refresh

@@ -5,11 +5,11 @@ from collections.abc import Callable, Mapping, Sequence
 
 from umbp.prefix_use import PrefixUse
 from umbp.retention.checks import Check, Checks
-from umbp.retention.engine import Blocks, GpuCache, Part, PoolBlocks, PrefixRules, Request
+from umbp.retention.engine import Blocks, Ending, GpuCache, Part, PoolBlocks, PrefixRules, Request
 from umbp.retention.holds import Holds
 from umbp.retention.learning import Queued
 from umbp.retention.policy import RetentionPolicy
-from umbp.retention.proposals import Outbox, Refill, Refresh
+from umbp.retention.proposals import Refill, Refresh, UnsentRefreshes
 from umbp.retention.records import Record, Run
 from umbp.retention.refreshes import Occasion, Refreshes
 from umbp.retention.thrashing import ThrashingGuard
@@ -41,8 +41,8 @@ class Retention:
         aging = max(1, gpu.block_count // 2, min(pool.exclusive // 4, 2 * gpu.block_count))
         self.refreshes = Refreshes(rules.hash_tokens, blocks_per_unit, rules.keys_per_unit, aging)
         self.policy = RetentionPolicy(rules, gpu, pool, blocks_per_unit)
-        self._outbox = Outbox(rules)
-        self._holds = Holds(rules, self._outbox)
+        self._unsent = UnsentRefreshes(rules)
+        self._holds = Holds(rules, self._unsent)
         self._checks = Checks(gpu, clock)
         self._thrashing = ThrashingGuard(rules, gpu, self.policy, self.refreshes)
         self._records: dict[Request, Record] = {}
@@ -85,35 +85,32 @@ class Retention:
             policy.choose_mode()
         if policy.is_exclusive and hit_tokens and self._gpu.defer_again(request, None):
             ranges = [self._rules.block_ends(group, hit_tokens) for group in self._full]
-            self._outbox.add(request, PrefixUse.SPARE, ranges)
+            self._unsent.propose(request, PrefixUse.SPARE, ranges)
         elif end := min(gpu_tokens, hit_tokens):
             ranges = self._rules.used_ranges(end, end)
-            refresh = self._outbox.add(request, PrefixUse.RUNNING, ranges)
+            refresh = self._unsent.propose(request, PrefixUse.RUNNING, ranges)
             self._check(record, run, refresh, gpu_tokens, self._gpu.blocks_of(request))
 
-    def finished(
-        self, request: Request, table: Blocks, *, has_blocks: bool, found_tokens: float = 0
-    ) -> Refill | None:
-        """The engine has planned a request's last store, and still has the blocks in ``table``.
+    def finished(self, request: Request, ending: Ending) -> Refill | None:
+        """The engine has planned a request's last store, and has not yet freed its blocks.
 
         The request gets its priority, which its last refresh will carry. In the exclusive mode, its
-        blocks get deferred stores. Its first ``found_tokens`` do not count as missed, even if it
-        has computed them. Returns what a thrashing pool should get again.
+        blocks get deferred stores. Returns what a thrashing pool should get again.
         """
         record = self._records.get(request)
-        if record is None or not (record.run or has_blocks):
+        if record is None or not (record.run or ending.has_blocks):
             return None
         # A request with a synchronous load may end before the end of that load lets it start.
         run, policy = record.run or self._begin_run(record), self.policy
-        found = max(run.resumed_tokens, found_tokens)
-        run.priority = policy.observe(request, table, run.queued, found)
+        found = max(run.resumed_tokens, ending.found_tokens)
+        run.priority = policy.observe(request, ending, run.queued, found)
         if record.is_urgent:
             # However much the others reuse, LRU would keep this prompt longer than theirs.
             run.priority = policy.now
         run.number = policy.now
         policy.choose_mode()
-        run.is_evict_first = policy.is_exclusive and self._gpu.defer_again(request, table)
-        policy.blocks.note(table, request.local_tokens, run.priority)
+        run.is_evict_first = policy.is_exclusive and self._gpu.defer_again(request, ending.table)
+        policy.blocks.note(ending.table, request.local_tokens, run.priority)
         if run.is_evict_first or not self._thrashing.gives_up(request, run):
             return None
         return self._store_again(record, run) if self._gpu.may_store_again(request) else None
@@ -151,13 +148,13 @@ class Retention:
         is_running = record is not None and record.run is not None and record.run.priority is None
         if is_running and self._gpu.defer_stored(request, parts):
             for part in parts:
-                self._outbox.add_spare(request, part.block_hashes, part.group_index)
+                self._unsent.propose_spare(request, part.block_hashes, part.group_index)
 
     def offloaded(self, parts: Sequence[Part]) -> None:
         """A deferred store has ended, so its blocks get the priority of their last request."""
         for part in parts:
             for refresh, hash_index in self.policy.blocks.take(part, self.policy.now):
-                self._outbox.refreshes.append(refresh)
+                self._unsent.refreshes.append(refresh)
                 self._holds.note_stored(self.refreshes.held, refresh.hashes[0], hash_index)
 
     def refilled(self, source: object) -> None:
@@ -193,7 +190,7 @@ class Retention:
             if record.has_ended:
                 self._records.pop(record.request, None)
         self._started.clear()
-        self._outbox.drop_keys()
+        self._unsent.drop_keys()
         for part in (self.refreshes, self._holds, self._checks, self.policy):
             part.reset()
 
@@ -229,7 +226,7 @@ class Retention:
         """Returns the refreshes that were proposed since the last call, in order."""
         self._checks.send()
         self._holds.repeat_outdated()
-        return self._outbox.take() + self.policy.take_refreshes(self._started)
+        return self._unsent.take() + self.policy.take_refreshes(self._started)
 
     # ------------------------------------------------------------ the refreshes of one request
 
@@ -261,14 +258,14 @@ class Retention:
             # Blocks of full attention are stored again after the request's end.
             ranges = [one for one in ranges if all(one[0] != full.index for full in self._full)]
         if end and ranges:
-            refresh = self._outbox.add(request, PrefixUse.RUNNING, ranges)
+            refresh = self._unsent.propose(request, PrefixUse.RUNNING, ranges)
             self._watch(record, run, refresh, end, self._gpu.blocks_of(request))
 
     def _store_again(self, record: Record, run: Run) -> Refill | None:
         """Returns a refill of a whole prompt. The pool copies only the blocks that it lacks."""
         request, end = record.request, record.request.planned_tokens
         ranges = self._thrashing.whole_prompt(end)
-        refresh = self._outbox.add(request, PrefixUse.RUNNING, ranges)
+        refresh = self._unsent.propose(request, PrefixUse.RUNNING, ranges)
         # All blocks are stored now, so this check only says whether the pool is still thrashing.
         if (check := self._watch(record, run, refresh, end, None)) is None:
             return None
@@ -287,12 +284,12 @@ class Retention:
         refresh: Refresh | None = None
         if not (run.is_evict_first and rules.is_simple):
             ranges = rules.used_ranges(run.resumed_tokens, len(hashes) * rules.hash_tokens)
-            refresh = self._outbox.add(request, PrefixUse.IDLE, ranges)
+            refresh = self._unsent.propose(request, PrefixUse.IDLE, ranges)
             refresh.priority = run.priority
         for group in self._full if run.is_evict_first else ():
             index, *bounds = rules.block_ends(group, request.planned_tokens)
             on_gpu = self._gpu.still_deferred(hashes[slice(*bounds)], group)
-            self._outbox.add_spare(request, on_gpu, index)
+            self._unsent.propose_spare(request, on_gpu, index)
         return refresh
 
     def _check(

@@ -14,7 +14,7 @@ from typing import cast
 
 from umbp.prefix_use import PrefixUse
 from umbp.retention.deferral import BlockPriorities
-from umbp.retention.engine import Blocks, GpuCache, Part, PoolBlocks, PrefixRules, Request
+from umbp.retention.engine import Ending, GpuCache, Part, PoolBlocks, PrefixRules, Request
 from umbp.retention.learning import Dropped, HitEnds, Queued, ReuseModel
 from umbp.retention.proposals import Refresh
 from umbp.retention.records import Record
@@ -105,15 +105,15 @@ class RetentionPolicy:
             )
         return keeps
 
-    def observe(self, request: Request, table: Blocks, queued: Queued, found: float) -> float:
+    def observe(self, request: Request, ending: Ending, queued: Queued, found: float) -> float:
         """Passes a finished request to ``ReuseModel``, and returns the priority of its prompt.
 
         ``found`` counts its tokens that do not count as missed. A pool that can be exclusive gets
         ``now``, as in plain LRU, until the engine has evicted a block.
         """
-        source, store_end_tokens = request.source, request.store_end_tokens
-        hashes, unit = source.block_hashes, self._rules.hash_tokens
-        prompt = hashes[: source.num_prompt_tokens // unit]
+        store_end_tokens = request.store_end_tokens
+        hashes, unit = request.source.block_hashes, self._rules.hash_tokens
+        prompt = hashes[: ending.prompt_tokens // unit]
         output = hashes[len(prompt) : len(hashes) - len(hashes) % self._block_hashes]
         others, self._other_blocks = self._other_blocks, 0
         ratios = self._disk_ratios.values()
@@ -122,11 +122,11 @@ class RetentionPolicy:
             prompt,
             output,
             is_kept=store_end_tokens >= len(hashes) * unit,
-            was_resumed=source.num_preemptions > 0,
-            tokens=source.num_prompt_tokens,
+            was_resumed=ending.was_preempted,
+            tokens=ending.prompt_tokens,
             found=found / unit,
             on_gpu=request.local_tokens / unit,
-            stored=min(store_end_tokens, source.num_computed_tokens) / unit,
+            stored=min(store_end_tokens, ending.computed_tokens) / unit,
             queued=queued,
             other_size=others / self._unit,
             disk_size=ratio * self._pool_size,
@@ -134,7 +134,7 @@ class RetentionPolicy:
         if not self._can_be_exclusive or self._gpu.has_evicted():
             return priority
         # Until the engine evicts, the pool only insures against a reset, and stays plain LRU.
-        self._gpu.watch(table)
+        self._gpu.watch(ending.table)
         return float(self._model.now)
 
     def choose_mode(self) -> None:

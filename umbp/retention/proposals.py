@@ -56,14 +56,14 @@ class Refill:
     end_tokens: int
 
 
-class Outbox:
+class UnsentRefreshes:
     """The refreshes that the workers do not have yet, in order."""
 
     def __init__(self, rules: PrefixRules) -> None:
         self.refreshes: list[Refresh] = []
         self._tail_counts = rules.tail_counts()
 
-    def add(
+    def propose(
         self,
         request: Request,
         use: PrefixUse,
@@ -78,7 +78,7 @@ class Outbox:
         self.refreshes.append(refresh)
         return refresh
 
-    def add_spare(self, request: Request, hashes: Sequence[bytes], group_index: int) -> None:
+    def propose_spare(self, request: Request, hashes: Sequence[bytes], group_index: int) -> None:
         """Adds a refresh that has the pool evict these blocks of a request first."""
         ranges = [(group_index, 0, len(hashes), 1)]
         self.refreshes.append(Refresh(request.request_id, PrefixUse.SPARE, hashes, ranges))

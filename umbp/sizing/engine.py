@@ -4,6 +4,7 @@
 The model has one group of full attention, and each transfer ends at once.
 """
 
+import itertools
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -45,14 +46,11 @@ class ReplayedRequest:
     """Implements ``Request``, and is its own ``Source``."""
 
     block_hashes: Sequence[bytes]
-    num_prompt_tokens: int
-    num_computed_tokens: int
     local_tokens: int
     planned_tokens: int
     store_end_tokens: int
     request_id: str = ""
     generation: int = 1  # Only one request is open at a time.
-    num_preemptions: int = 0
     skips_stores: bool = False
 
     @property
@@ -139,7 +137,7 @@ class ReplayedCache:
         return request.block_hashes
 
     def block_ids(self, table: Sequence[bytes], group_index: int) -> list[int]:
-        return [self._deferred.get(key, 0) for key in table]
+        return list(map(self._deferred.get, table, itertools.repeat(0)))
 
     def watch(self, table: object) -> None:
         """Does nothing, because ``use`` sees every eviction."""

@@ -33,10 +33,15 @@ class PrefixCache(Generic[Key]):
         """Runs a request, and returns the keys that were evicted, in that order."""
         cached = self._cached
         for key in reversed(keys):
-            cached[key] = None
-            cached.move_to_end(key)
+            if key in cached:
+                cached.move_to_end(key)
+            else:
+                cached[key] = None
         excess = len(cached) - max(self._room - other_blocks, 0)
-        return [cached.popitem(last=False)[0] for _ in range(excess)]
+        evicted = list(itertools.islice(cached, max(excess, 0)))
+        for key in evicted:
+            del cached[key]
+        return evicted
 
 
 def gpu_hits(log: Log, gpu_tokens: int, progress: Progress = quiet) -> list[int]:

@@ -11,7 +11,7 @@ from umbp.backends.base import Prefix
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.cache.policies.priority import PriorityPolicy
-from umbp.retention.engine import PoolBlocks
+from umbp.retention.engine import Ending, PoolBlocks
 from umbp.retention.planner import Retention
 from umbp.sizing.engine import DenseRules, ReplayedCache, ReplayedRequest
 from umbp.sizing.gpu import leading, unshared_blocks
@@ -82,9 +82,7 @@ class _Engine:
         retention, size = self._retention, self._block_tokens
         prompt_end = min(prompt_tokens // size, len(keys))
         end = len(keys) if retention.policy.stores_decode_kv() else prompt_end
-        request = ReplayedRequest(
-            keys, prompt_tokens, len(keys) * size, hit * size, resumed * size, end * size
-        )
+        request = ReplayedRequest(keys, hit * size, resumed * size, end * size)
         retention.queued(request, prompt_tokens)
         retention.admitted(request)
         retention.started(request, request.local_tokens)
@@ -96,7 +94,7 @@ class _Engine:
             self._store(keys, 0, lost_end)
             self._store(keys, prompt_end, end)
         request.planned_tokens = request.store_end_tokens
-        retention.finished(request, keys, has_blocks=True)
+        retention.finished(request, Ending(keys, prompt_tokens, len(keys) * size))
         retention.ended(request, has_blocks=True)
         retention.drained(request)
         self._refresh()

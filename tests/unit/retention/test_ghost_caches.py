@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """The two ghost caches decide whether to store outputs. answer_judge.py judges random traffic."""
 
-
 import pytest
 
 from umbp.retention.learning import Dropped, HitEnds, Queued, ReuseModel

@@ -18,6 +18,7 @@ from umbp.connector.scheduler.gpu_cache import VllmCache
 from umbp.connector.scheduler.refresh_timing import RefreshTiming
 from umbp.connector.scheduler.views import BlockTable
 from umbp.fsm import Core, LeaseKind, LossFound, NotePhase, Phase, RequestContext, TransferLease
+from umbp.retention.engine import Ending
 from umbp.retention.planner import Retention
 from umbp.retention.proposals import Refresh
 from umbp.utils.failure_log import FailureLog
@@ -130,11 +131,15 @@ class RetentionLink:
         found: float = max(request.shared_prefix_boundary, 0 if is_reusable else request.num_tokens)
         if limits_loads(request):
             found = math.inf
-        return self._gpu.refill(
-            self._retention.finished(
-                context, table, has_blocks=context.is_admitted, found_tokens=found
-            )
+        ending = Ending(
+            table,
+            request.num_prompt_tokens,
+            request.num_computed_tokens,
+            request.num_preemptions > 0,
+            found,
+            context.is_admitted,
         )
+        return self._gpu.refill(self._retention.finished(context, ending))
 
     @_costs_only_hits
     def lost(self, loss: RankLoss) -> LossFound | None:
