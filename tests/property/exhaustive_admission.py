@@ -180,7 +180,9 @@ class Neighbours:
 
 SLOW = ("silent backend", "unstored blocks", "unread adapter")
 """These hold from the start, and end at any moment."""
-STEPS = ("short step", "no pins", "other load", "other load fails", "short table", "deaf")
+CLOSED = ("weights", "epoch", "pins")
+"""These close the queue."""
+STEPS = ("short step", "no pins", "other load", "other load fails", "short table", "deaf", *CLOSED)
 """These may hold for any step."""
 
 
@@ -320,6 +322,7 @@ class World:
         self.near.flags.add(flag)
         self.lookups.is_silent = "silent backend" in self.near.flags
         self.invalid, skipped = set(), []
+        self.core.queue._closed_by = Wait(flag) if flag in CLOSED else None
         self.is_idle = self.side._matcher.queue._is_idle
         for queue in (self.holding, self.waiting) if self.scene.priorities else ():
             queue.sort(key=lambda one: (one.priority, one.request_id))
@@ -354,6 +357,10 @@ class World:
         tokens, is_async = self._ask(request, len(hit) * UNIT_TOKENS)
         own = self.core.requests[request.request_id]
         wait = own.wait
+        if self.core.queue._closed_by is not None:
+            if wait.value not in self.near.flags or tokens:
+                raise Violation("a request passes a closed queue")
+            return not self.near.is_stopped
         request.has_wanted_room |= wait in (Wait.RESERVED, Wait.STORE, Wait.ROOM)
         # vLLM itself passes over a request whose adapter does not fit.
         asked = [one for one in skipped if not one.table and one in self.delayed]

@@ -42,6 +42,7 @@ SCENES = {
     ),
     "a slow load and memory": Scene(("AB", "CDE", "f"), 6, ("pause",)),
     "a slow load and a slot": Scene(("A", "B", "c"), 6, ("pause",), seq_slots=1, loras="112"),
+    "a closed queue": Scene(("A", "b"), 4, ("weights", "epoch", "pins", "failures")),
     "a preempted request": Scene(("A", "A"), 4, ("preempt",), AdmissionOptions(load_async=False)),
 }
 

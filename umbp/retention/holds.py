@@ -27,14 +27,14 @@ class Holds:
         if self._rules.is_fine and record.hold is not None:
             others = (one.request.source.block_hashes for one in storing)
             record.hold.prefix = HeldPrefix(self._rules, record.request.source.block_hashes, others)
-        return self._whole(record)
+        return self._hold_all(record)
 
     def renew(self, record: Record) -> Refresh:
         """Proposes a repeat of a hold, with fewer hashes if ``HeldPrefix`` allows."""
         request, held = record.request, record.hold.prefix if record.hold else None
         hashes = request.source.block_hashes
         if held is None or not held.is_known(len(hashes)):
-            refresh = self._whole(record)
+            refresh = self._hold_all(record)
         else:
             hash_indexes, ranges = held.renew()
             named = [hashes[at] for at in hash_indexes]
@@ -71,13 +71,13 @@ class Holds:
             hash_count = len(record.request.source.block_hashes)
             room_keys -= math.ceil(hash_count * self._rules.keys_per_unit)
             if not turn or room_keys > 0:
-                self._whole(record)
+                self._hold_all(record)
         self._outdated.clear()
 
     def reset(self) -> None:
         self._outdated.clear()
 
-    def _whole(self, record: Record) -> Refresh:
+    def _hold_all(self, record: Record) -> Refresh:
         rules, hash_count = self._rules, len(record.request.source.block_hashes)
         ranges = rules.used_ranges(0, hash_count * rules.hash_tokens)
         refresh = self._unsent.propose(record.request, PrefixUse.WAITING, ranges)

@@ -127,6 +127,25 @@ def test_a_request_behind_another_only_prepares_its_lookup(first, gathered):
     assert engine.gathered == gathered
 
 
+@pytest.mark.parametrize(
+    ("close", "wait"),
+    [
+        (functools.partial(QueuePass.await_weights, are_watched=True), Wait.WEIGHTS),
+        (QueuePass.await_epoch, Wait.EPOCH),
+        (QueuePass.await_pins, Wait.PINS),
+    ],
+)
+def test_a_closed_queue_stops_the_engine_with_its_reason_for_one_step(close, wait):
+    engine = Engine(is_busy=False)
+    engine.verdict()
+    close(engine.queue)
+    assert engine.standing_offer() is None
+    verdict = engine.verdict()
+    assert (verdict.wait, verdict.stops, engine.gathered) == (wait, True, [])
+    engine.queue.end()
+    assert isinstance(engine.verdict(), Load)
+
+
 def test_a_wait_that_runs_out_during_the_question_does_not_give_away_the_reserve():
     engine = Engine({fact: HOLDS[fact] for fact in (Fact.SHARED_LOAD, Fact.BLOCKS)})
     assert engine.verdict().wait is Wait.SHARED_LOAD

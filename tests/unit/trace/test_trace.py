@@ -240,6 +240,18 @@ def test_a_story_tells_of_one_request_and_its_transfers(path: Path) -> None:
     assert list(tell(played(path), "c")) == []
 
 
+def test_deadlines_may_fire_in_another_order_but_none_may_be_missing(path: Path) -> None:
+    core = traced(path)
+    for name in "ab":
+        core.step(LookupAsked(name, None, 0, 64, 64), 1.0)
+    core.tick(9.0)
+    *lines, tick = map(json.loads, path.read_text().splitlines())
+    for change, status in ((tick["commands"].reverse, 0), (tick["commands"].pop, 1)):
+        change()
+        path.write_text("\n".join(map(json.dumps, [*lines, tick])))
+        assert main(["trace", str(path)]) == status
+
+
 def spans(path: Path, process: int) -> list[tuple[str, float]]:
     events = as_perfetto(played(path))["traceEvents"]
     return [

@@ -1,0 +1,83 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A mistake in ``umbp.retention`` costs only hits, and it keeps no record of an ended request."""
+
+import logging
+import random
+
+import pytest
+from soak.generator import draw
+from soak.runner import run
+from soak.scenario import Feature
+from soak.watcher import Watcher
+
+from lab.sim.engine import SimEngine
+from lab.sim.models import sim_model
+from lab.sim.options import EngineOptions
+from lab.sim.site import SimWorld
+from umbp.retention.planner import Retention
+from umbp.retention.proposals import Refill
+
+pytestmark = pytest.mark.usefixtures("quiet_simulation")
+
+FEATURES = (Feature.SOME_UNSTORED, Feature.ABORTS)
+
+
+class Reckless(Watcher):
+    """Proposes to store all of any request again, from any blocks that it has ever had."""
+
+    promise = "reckless proposals"
+
+    def __init__(self, engine):
+        super().__init__(engine)
+        self._side, self._random, self._seen = engine.connector.scheduler_side, random.Random(0), []
+
+    def after_schedule(self, batch):
+        gpu, requests = self._side._link._gpu, self._side.core.requests
+        known = filter(None, (requests.get(work.request_id) for work in batch.work))
+        self._seen += [(one, gpu.blocks_of(one)) for one in known]
+
+    def after_complete(self, batch):
+        if not (self._seen and batch.work):
+            return
+        gpu, pick = self._side._link._gpu, self._random.choice
+        request, blocks = pick(pick([self._seen, self._seen[-4:]]))
+        wanted = dict.fromkeys(range(len(blocks)), range(len(request.source.block_hashes)))
+        refill = gpu.refill(Refill(request, blocks, wanted, 1 << 30), may_defer=pick([False, True]))
+        self._side._driver.give(refill)
+        if refill is not None:
+            self.judged.add(batch.number)
+        gpu.defer_again(request, [[one.block_id for one in row] for row in blocks])
+
+
+class NoRecordLeft(Watcher):
+    promise = "no record is left"
+
+    def before_close(self):
+        retention = self.engine.connector.scheduler_side.retention
+        if not self.engine.stopped:
+            assert [*retention._records, *retention._started, *retention.refreshes.held] == []
+            self.judged.update(one.request_id for one in self.engine.requests)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("watcher", [Reckless, NoRecordLeft])
+def test_in_random_scenarios(watcher):
+    scenarios = (draw(seed, is_quick=True, actions=30, features=FEATURES) for seed in range(24))
+    outcomes = [run(one, watchers=[watcher]) for one in scenarios]
+    assert sum(one.judged[watcher.promise] for one in outcomes) > 50
+
+
+@pytest.mark.parametrize("broken", ["queued", "started", "finished", "drained", "step", "stored"])
+def test_an_error_is_logged_once_and_the_engine_goes_on_restoring(broken, monkeypatch, caplog):
+    monkeypatch.setattr(Retention, broken, lambda *_, **__: 1 / 0)
+    engine = SimEngine(SimWorld(sim_model(EngineOptions())))
+    engine.connector.scheduler_side._link._strict = False
+    with caplog.at_level(logging.WARNING, "umbp"):
+        for _ in range(2):
+            request = engine.add(range(50), 2)
+            engine.drain()
+            engine.forget()
+    assert request.received == 2
+    assert engine.counters()["tokens_restored"] > 0
+    assert sum("ZeroDivisionError" in message for message in caplog.messages) == 1
+    engine.close()
