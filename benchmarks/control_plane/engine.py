@@ -130,24 +130,25 @@ def kv_cache_config_of(shape: Shape) -> KVCacheConfig:
 
 
 class Engine:
-    """vLLM's scheduler, and both sides of a connector.
+    """vLLM's scheduler, and both sides of a connector. A subclass starts them.
 
     Attributes:
         shape: Its size.
         vllm_config: vLLM's configuration.
         kv_cache_config: KV memory as a worker sees it.
         scheduler: vLLM's scheduler.
-        connector: The scheduler's side of the connector.
     """
 
-    def __init__(
-        self, peer: Connector, shape: Shape, config: Any, scheduler_cache: Any, worker_cache: Any
-    ) -> None:
+    scheduler: Any
+
+    def __init__(self, peer: Connector, shape: Shape, config: Any, worker_cache: Any) -> None:
         self.shape, self.vllm_config, self.kv_cache_config = shape, config, worker_cache
-        self.scheduler = builder.make_scheduler(config, scheduler_cache)
-        self.connector = self.scheduler.connector
         self._peer = peer
-        peer.open(self)
+
+    @property
+    def connector(self) -> Any:
+        """The scheduler's side of the connector."""
+        return self.scheduler.connector
 
     def rank_config(self, rank: int) -> Any:
         """Returns vLLM's configuration as one worker sees it."""
@@ -180,11 +181,13 @@ class PlaneEngine(Engine):
     def __init__(self, peer: Connector, shape: Shape, timed_hooks: Sequence[str] = HOOKS) -> None:
         config, cache = _vllm_config(peer, shape), kv_cache_config_of(shape)
         self._hasher = builder.make_hasher(config, cache)
-        super().__init__(peer, shape, config, cache, cache)
+        super().__init__(peer, shape, config, cache)
+        self.scheduler = builder.make_scheduler(config, cache)
         self.took_us: dict[str, list[float]] = defaultdict(list)
         self.metadata: Any = None
         for hook in timed_hooks:
             self._time(hook)
+        peer.open(self)  # Simulated workers need the scheduler's side.
 
     def add(self, tokens: int, *, first_token: int | None = None, outputs: int = 2) -> Request:
         """Adds a request. Prompts with different first tokens share no block."""

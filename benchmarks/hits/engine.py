@@ -113,7 +113,9 @@ class PlannedEngine(Engine):
     def __init__(self, plan: Plan, connector: Counted, **scheduling: Any) -> None:
         config = builder.copy_config(plan.vllm_config, **scheduling)
         config.kv_transfer_config = transfer_config(connector, Shape())
-        super().__init__(connector, Shape(), config, plan.scheduler_cache, plan.worker_cache)
+        super().__init__(connector, Shape(), config, plan.worker_cache)
+        connector.open(self)  # First, as in vLLM: a worker starts the server of ``shared``.
+        self.scheduler = builder.make_scheduler(config, plan.scheduler_cache)
 
     def kv_caches(self) -> dict[str, torch.Tensor]:
         """Returns vLLM's own views of KV memory, on memory that nothing touches."""
