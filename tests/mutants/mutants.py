@@ -104,8 +104,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "an output that does not pay keeps the priority of its prompt",
-        'RefreshPlan.of("", PrefixUse.SPARE, hashes, ranges)',
-        'RefreshPlan.of("", PrefixUse.SPARE, hashes, [])',
+        "Refresh.of_blocks(PrefixUse.SPARE, hashes, indexes)",
+        "Refresh.of_blocks(PrefixUse.SPARE, hashes, [])",
         ("tests/cases/test_decode_kv.py",),
     ),
     Mutant(
@@ -152,7 +152,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "new requests take the blocks for which a running one waits",
-        "self._matcher.queue.is_closed |= waits",
+        "self.core.queue.await_pins()",
         "pass",
         _pasted("no_request_takes_the_blocks_for_which_a_running_one_waits"),
     ),
@@ -533,8 +533,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a deferred store takes a free block that a step under way fills again",
-        "if self._frees_wait and steps.under_way:",
-        "if steps.under_way:",
+        "self.oldest - 1 if frees_wait else self.number - 1",
+        "self.oldest - 1",
         _pasted("a_deferred_store_takes_no_block_that_a_failed_step_has_filled_again"),
     ),
     Mutant(
@@ -809,7 +809,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a running request is never refreshed",
-        "self.moved_blocks >= due_blocks or now_s >= due_s",
+        "self.moved_blocks >= record.due_blocks or now_s >= record.due_s",
         "False",
         (OVERLOAD,),
     ),
@@ -821,19 +821,19 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a round of renewals ends with the last of the queue",
-        "request = self._round.pop()",
-        "request = self._round.pop(0)",
+        "record = self._round.pop()",
+        "record = self._round.pop(0)",
         ("tests/unit/retention/test_renewals.py",),
     ),
     Mutant(
         "a request that has started is held again",
-        "if request in self._round:",
+        "if record in self._round:",
         "if False:",
         ("tests/unit/retention/test_renewals.py",),
     ),
     Mutant(
         "stores lead to no renewal",
-        "core.refreshes.count_store(lease.block_count)",
+        "self._stored_blocks += block_count",
         "pass",
         (f"{OVERLOAD}::test_a_queue_keeps_hits_in_a_pool_without_holds",),
     ),
@@ -845,8 +845,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "what jobs teach shortens the life of urgent prompts",
-        "if self._core.refreshes.queue.is_urgent(context):",
-        "if False:",
+        "if record.is_urgent:\n            # However",
+        "if False:\n            # However",
         (
             f"{HOLD_ORDER}::test_an_urgent_prompt_lasts_as_long_as_with_lru_whatever_the_others_teach",
         ),
@@ -889,8 +889,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "the pool never hears that a hold is urgent",
-        "hold(context).priority = 1",
-        "hold(context)",
+        "refresh.priority = 1\n",
+        "pass\n",
         (f"{HOLD_ORDER}::test_the_pool_keeps_the_prompts_that_start_first_though_they_came_last",),
     ),
     Mutant(
@@ -1103,12 +1103,6 @@ MUTANTS: Final = (
         "    elif may_promise:",
         "    elif False:",
         (f"{HEAD_START}::test_a_short_load_and_the_prompt_behind_it_start_at_once",),
-    ),
-    Mutant(
-        "a replay lets a short load of 0.12 run in its step",
-        '"hides_in_step": False',
-        '"hides_in_step": True',
-        ("tests/unit/compat/test_old_traces.py::test_short_head_starts_of_0_12_replay",),
     ),
     Mutant(
         "the short loads of a step do not add up",
@@ -2017,8 +2011,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "attention blocks that only the GPU has are never stored again",
-        "context.planned_tokens if has_more else context.local_tokens",
-        "context.local_tokens",
+        "request.planned_tokens if has_more else request.local_tokens",
+        "request.local_tokens",
         (GPU_BLOCKS,),
     ),
     Mutant(
@@ -3436,13 +3430,13 @@ MUTANTS: Final = (
     ),
     Mutant(
         "decode KV: a limit on stores makes the pool seem small",
-        "stored=min(store_end_tokens, request.num_computed_tokens) /",
-        "stored=request.num_computed_tokens /",
+        "stored=min(store_end_tokens, ending.computed_tokens) /",
+        "stored=ending.computed_tokens /",
         ("tests/cases/test_decode_kv.py",),
     ),
     Mutant(
         "decode KV: an aborted prompt makes the pool seem small",
-        "stored=min(store_end_tokens, request.num_computed_tokens) /",
+        "stored=min(store_end_tokens, ending.computed_tokens) /",
         "stored=store_end_tokens /",
         ("tests/cases/test_decode_kv.py",),
     ),
@@ -3634,8 +3628,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "outputs that were given up rise with their request's last refresh",
-        "if dropped.number in ending:",
-        "if False:",
+        "ending = {one.run.number for one in started if one.run is not None}",
+        "ending = set()",
         ("tests/cases/test_decode_kv.py",),
     ),
     Mutant(
@@ -3652,8 +3646,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a preempted request leaves no window or state",
-        "not waits\n            and self._rules.has_last_checkpoint",
-        "False",
+        "self._stores.store_victim()",
+        "pass",
         (CHECKPOINTS,),
     ),
     Mutant(
@@ -3724,14 +3718,14 @@ MUTANTS: Final = (
     ),
     Mutant(
         "an open refill hides the losses of other prompts",
-        "LeaseKind.STORE and lease.request is not None:\n                begin",
-        "LeaseKind.STORE and lease.source is not None:\n                begin",
+        "lease.request is not None:\n                at = slice(",
+        "lease.source is not None:\n                at = slice(",
         (PREFIXES,),
     ),
     Mutant(
         "a late refresh gives up blocks that the GPU has lost",
-        "self._plan_still_evict_first(context)\n",
-        "self._plan_evict_first(context)\n",
+        "self._gpu.still_deferred(hashes[slice(*bounds)], group)",
+        "hashes[slice(*bounds)]",
         (
             "tests/cases/test_agent_waves.py::test_an_exclusive_pool_loses_no_prompt_whose_last_store_is_late",
         ),
@@ -3755,7 +3749,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a prompt ages while the pool holds it",
-        "arrived if generation == context.generation else now",
+        "arrived if generation == request.generation else now",
         "now",
         (PREFIXES,),
     ),
@@ -4183,7 +4177,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "tiers: new blocks that the disk has keep their room in a small pool",
-        "self._refreshes.store_ended(lease)",
+        "retention.stored(lease.request, lease.parts)",
         "pass",
         ("tests/cases/test_disk_adds_capacity.py",),
     ),
@@ -4231,8 +4225,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "tiers: a disk that is slow to read hides what host memory has lost",
-        "context.generation, self._policy.is_disk_slow",
-        "context.generation, False",
+        "request.generation, self.policy.is_disk_slow",
+        "request.generation, False",
         ("tests/cases/test_disk_adds_capacity.py",),
     ),
     Mutant(
@@ -4270,5 +4264,53 @@ MUTANTS: Final = (
         "capacity_misses.sees_all() and ",
         "",
         ("tests/cases/test_explained_misses.py",),
+    ),
+    Mutant(
+        "retention: a refill may store what its request must not",
+        "min(proposal.end_tokens, self._core.refill_tokens(request))",
+        "proposal.end_tokens",
+        ("tests/property/test_retention.py",),
+    ),
+    Mutant(
+        "retention: a deferred store needs no permit",
+        "if self._lazy is None or not self._core.may_store_again(request):",
+        "if self._lazy is None:",
+        ("tests/property/test_retention.py",),
+    ),
+    Mutant(
+        "retention: an error stops the engine",
+        "            link.note_error(error)\n",
+        "            raise\n",
+        ("tests/property/test_retention.py",),
+    ),
+    Mutant(
+        "retention: a request that never ran keeps its record",
+        "if record.run is None:\n            del",
+        "if False:\n            del",
+        ("tests/property/test_retention.py",),
+    ),
+    Mutant(
+        "retention: a request from before a reset is refreshed",
+        "_STARTED if request.epoch == core.epoch else Phase.OUTDATED",
+        "_STARTED",
+        ("tests/unit/fsm/test_notices.py",),
+    ),
+    Mutant(
+        "retention: the digest misses a priority",
+        "[self._with_numbers(plan) for plan in message.refreshes],",
+        "[],",
+        ("tests/soak/test_digest.py",),
+    ),
+    Mutant(
+        "an old trace is held against the core",
+        'line["umbp_trace"] < FORMAT',
+        "False",
+        ("tests/unit/compat/test_old_traces.py",),
+    ),
+    Mutant(
+        "an old trace shows today's waits",
+        'if line["event"] == "AdmissionAsked" and transitions and',
+        "if False and transitions and",
+        ("tests/unit/compat/test_old_traces.py",),
     ),
 )
