@@ -14,6 +14,7 @@ from lab.sim.engine import SimEngine
 from lab.sim.models import sim_model
 from lab.sim.options import EngineOptions
 from lab.sim.site import SimWorld
+from umbp.fsm import EpochRaised
 from umbp.retention.planner import Retention
 from umbp.retention.proposals import Refill
 
@@ -65,6 +66,38 @@ def test_in_random_scenarios(watcher):
     scenarios = (draw(seed, is_quick=True, actions=30, features=FEATURES) for seed in range(24))
     outcomes = [run(one, watchers=[watcher]) for one in scenarios]
     assert sum(one.judged[watcher.promise] for one in outcomes) > 50
+
+
+@pytest.mark.parametrize("is_deferred", [False, True])
+@pytest.mark.parametrize("bar", ["", "asks for no store", "is from before a reset"])
+def test_a_proposal_stores_only_what_its_request_may_store(bar, is_deferred):
+    engine = SimEngine(SimWorld(sim_model(EngineOptions(lazy_offload=is_deferred))))
+    side = engine.connector.scheduler_side
+    limit = {"kv_transfer_params": {"max_offload_tokens": 0}} if "no store" in bar else None
+    engine.add(range(48), 1)  # So that the next request hits on the GPU.
+    engine.drain()
+    name = engine.add(range(49), 30, sampling={"extra_args": limit}).request_id
+    for _ in range(8):
+        engine.step()
+    request, gpu = side.core.requests[name], side._link._gpu
+    gpu.take_deferred()
+    if "reset" in bar:
+        side._driver.give(EpochRaised(local_cache_kept=False))
+    if is_deferred:
+        is_taken = gpu.defer_again(request, None) and gpu.has_deferred
+    else:
+        wanted = {0: range(len(request.source.block_hashes))}
+        is_taken = gpu.refill(Refill(request, gpu.blocks_of(request), wanted, 1 << 30)) is not None
+    assert is_taken == (not bar)
+
+
+def test_a_request_from_before_a_reset_leaves_no_record():
+    engine = SimEngine(SimWorld(sim_model(EngineOptions())))
+    engine.add(range(48), 9)
+    engine.step()
+    engine.reset()
+    engine.drain()
+    assert not engine.connector.scheduler_side.retention._records
 
 
 @pytest.mark.parametrize("broken", ["queued", "started", "finished", "drained", "step", "stored"])
