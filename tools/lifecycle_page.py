@@ -148,7 +148,6 @@ def _wait_section() -> Iterator[str]:
         "**No later request gets blocks before one that has waited for room** (`room`, `reserved` "
         "or `store`), or that vLLM has preempted, unless that one lacks a LoRA slot. "
         "vLLM's order decides which request is later. "
-        "None gets blocks in a step in which a running request waits for those of a transfer. "
         f"A step passes over at most {SKIPS_MAX} waiting requests, apart from those whose lookup "
         "begins in it. The requests behind `lookup_again` may begin their lookups.\n"
     )

@@ -6,8 +6,8 @@ from typing import Annotated, Final
 
 import typer
 
-from umbp.cli.reports import LOOKUPS, MANIFESTS, newest, reports_in
 from umbp.errors import ConfigError
+from umbp.explain.files import LOOKUPS, MANIFESTS, newest, reports_in
 from umbp.utils.shell import shell_word
 
 _TRACE: Final = '{"umbp_trace"'

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import umbp
 from umbp.errors import ConfigError
 from umbp.trace.spans import Lifecycle, Span, SpanLog
+from umbp.utils.text import one_line
 from umbp.utils.threads import Thread
 from umbp.utils.write_behind import WriteBehind
 
@@ -114,7 +115,7 @@ class OtelSpans:
         try:
             call(*arguments)
         except Exception as error:  # Raised by any sampler or exporter, or for lack of threads.
-            self._warn(f"{type(error).__name__}: {' '.join(str(error).split())}")
+            self._warn(f"{type(error).__name__}: {one_line(error)}")
 
     def _warn(self, why: str) -> None:
         if not self._has_warned:
