@@ -24,7 +24,7 @@ from typing import Final
 import attrs
 import numpy as np
 
-from benchmarks.cache.growth_pools import Part, Pool, open_pool
+from benchmarks.cache.growth_pools import Part, Pool
 from benchmarks.common.measure import origin
 
 GROUPS: Final = ((69, 1), (55, 2), (55, 2), (37, 2), (60, 2), (48, 16))
@@ -110,11 +110,11 @@ def measure(objects: int, turnovers: int, checkout: Path | None, limit_s: float)
     block_count = objects // OBJECTS_PER_BLOCK
     capacity_bytes = block_count * UNIT_BYTES * sum(size * count for size, count in GROUPS)
     sizes = [size * UNIT_BYTES for size, _ in GROUPS]
-    open_pool(max(sizes), sizes)  # Imports the code.
+    Pool(max(sizes), sizes)  # Imports the code.
     gc.collect()
     gc.freeze()  # As vLLM does after its start.
     empty_bytes = _resident_bytes()
-    pool = open_pool(capacity_bytes, sizes)
+    pool = Pool(capacity_bytes, sizes)
     traffic = Traffic(pool, block_count)
     for turnover in range(turnovers + 1):
         store_s, used_bytes, is_late = array.array("d"), array.array("d"), False

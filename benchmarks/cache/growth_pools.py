@@ -1,14 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Calls the bookkeeping of backend ``memory`` as the backend does, in any version of umbp.
+"""Calls the bookkeeping of backend ``memory`` as the backend does.
 
 This module imports umbp late, so that ``growth.py`` can choose the version first.
 """
 
-import importlib
-import importlib.util
 import itertools
 from collections.abc import Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 
 class Part(NamedTuple):
@@ -19,18 +17,8 @@ class Part(NamedTuple):
     parent: bytes | None
 
 
-class Pool(Protocol):
-    """A pool without memory."""
-
-    def store(self, parts: Sequence[Part]) -> None: ...
-    def load(self, parts: Sequence[Part]) -> None: ...
-    def refresh(self, parts: Sequence[Part]) -> None: ...
-    def used_bytes(self) -> int: ...
-    def object_count(self) -> int: ...
-
-
-class _Managed:
-    """The cache manager with its default policy."""
+class Pool:
+    """The cache manager with its default policy, of the umbp that is first on ``sys.path``."""
 
     def __init__(self, capacity_bytes: int, sizes: Sequence[int]) -> None:
         from umbp.backends import base
@@ -62,37 +50,3 @@ class _Managed:
 
     def object_count(self) -> int:
         return self._manager.stats().object_count or 0
-
-
-class _Indexed:
-    """The ``ObjectIndex`` of versions without a cache manager."""
-
-    def __init__(self, capacity_bytes: int) -> None:
-        module = importlib.import_module("umbp.backends.pool.object_index")
-        self._index = module.ObjectIndex(module.Arena(capacity_bytes))
-
-    def store(self, parts: Sequence[Part]) -> None:
-        for part in parts:
-            self._index.publish(self._index.reserve(part.keys, part.object_bytes))
-        self._index.take_evictions()
-
-    def load(self, parts: Sequence[Part]) -> None:
-        keys = [key for part in parts for key in part.keys]
-        sizes = [part.object_bytes for part in parts for _ in part.keys]
-        self._index.unpin(self._index.pin(keys, sizes))
-
-    def refresh(self, parts: Sequence[Part]) -> None:
-        """Does nothing: these versions have no refresh."""
-
-    def used_bytes(self) -> int:
-        return int(self._index.stats().used_bytes)
-
-    def object_count(self) -> int:
-        return int(self._index.stats().object_count)
-
-
-def open_pool(capacity_bytes: int, sizes: Sequence[int]) -> Pool:
-    """Returns a pool of the umbp that is first on ``sys.path``."""
-    if importlib.util.find_spec("umbp.backends.cache") is None:
-        return _Indexed(capacity_bytes)
-    return _Managed(capacity_bytes, sizes)

@@ -52,3 +52,14 @@ def test_a_reset_fails_if_the_shared_epoch_cannot_change() -> None:
     bench = Bench(shared_epoch=shared)
     assert not bench.side.reset()
     assert bench.core.epoch == 41
+
+
+def test_a_request_that_starts_during_a_reset_elsewhere_stores_nothing() -> None:
+    """Its hit on the GPU is from before the reset."""
+    shared = FakeSharedEpoch(41)
+    bench = Bench(shared_epoch=shared)
+    request = FakeRequest.of("a", 40)
+    table = bench.admit(request, local_tokens=16)
+    shared.advance()
+    metadata = bench.run_prompt(request, table)
+    assert (metadata.epoch, metadata.stores) == (51, [])

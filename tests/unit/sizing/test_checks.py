@@ -172,7 +172,7 @@ def test_a_line_without_a_request_may_open_a_conversation(size):
 def test_a_unit_is_advised_if_it_helps_this_log(size, monkeypatch, block, finer, advice, unit):
     def result(unit_tokens):
         sizes = PoolSizes(1024, 1 << 20, block, unit_tokens, finer_unit_tokens=finer)
-        monkeypatch.setattr("umbp.doctor.model_sizes.model_sizes", lambda *_: (sizes, []))
+        monkeypatch.setattr("umbp.sizing.run.model_sizes", lambda *_: (sizes, []))
         return size(json_lines(whole()), model=("--model", "hybrid"))[0]
 
     found = result(block)
