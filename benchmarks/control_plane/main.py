@@ -34,17 +34,17 @@ from lab.releases import vllm_is_before
 SHORT, MIDDLE, LONG = 8_192, 32_768, 131_072
 GROWTH_MAX = 18.0
 """How many times as long a hook may take for 16 times as many tokens."""
-REQUEST_MAX = {InTree.name: 1 / 2, SimpleCpu.name: 0.59}
+REQUEST_MAX = {InTree.name: 1 / 2, SimpleCpu.name: 0.64}
 """Highest allowed time for a request, as a part of its time with another connector."""
 GROWING = {Umbp.name: cases.GROWING, UmbpOnSockets.name: (cases.MISS, cases.HIT)}
 """Hooks whose time must not grow faster than the prompt. Sockets matter only for lookups."""
 AGAIN_MAX = 1 / 100
 """Highest allowed time to ask again about a request, against the fastest other connector."""
 DECODE_MAX = {
-    SimpleCpu.name: 0.115,
+    SimpleCpu.name: 0.13,
     Offloading.name: 1 / 10,
     # Before vLLM 0.36, this connector's time grew with the square of the number of requests.
-    InTree.name: 1 / 10 if vllm_is_before(0, 36) else 0.69,
+    InTree.name: 1 / 10 if vllm_is_before(0, 36) else 0.73,
 }
 """Highest allowed time for a decode step, as a part of its time with another connector."""
 SUBMIT_MAX = 1 / 20

@@ -124,7 +124,10 @@ def test_a_waiting_hit_is_judged_against_a_miss(plane, cases, hit_us, count):
 def test_every_target_can_be_missed(plane: ModuleType, cases: ModuleType) -> None:
     results = made_up(plane, cases, long_us=181.0)
     results.requests[1, 1, plane.SHORT]["v1/umbp"][cases.HIT] = [19.0]
-    results.requests[1, 1, plane.SHORT]["SimpleCPUOffload"][cases.STORE] = [4.0]
+    results.requests[1, 1, plane.SHORT]["SimpleCPUOffload"] |= {
+        cases.STORE: [9.0],
+        cases.HIT: [9.0],
+    }
     results.decode["umbp"][cases.DECODE] = [11.0]
     results.requests[1, 1, plane.SHORT]["umbp"][cases.AGAIN] = [5.1]
     results.store[cases.SUBMIT] = [1.1]
