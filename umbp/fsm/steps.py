@@ -126,8 +126,6 @@ class Steps(Generic[SourceT]):
         if that ``computes``. The stores have at most ``blocks`` blocks, and none passes a too large
         one.
         """
-        if not self.unsent:
-            return []
         own = self.number if computes else math.inf
         first = next((one.number for one in self.under_way if one.tokens), own)
         room = math.inf if blocks is None else blocks

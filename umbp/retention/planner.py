@@ -224,6 +224,8 @@ class Retention:
 
     def take_refreshes(self) -> list[Refresh]:
         """Returns the refreshes that were proposed since the last call, in order."""
+        if not (self._unsent.refreshes or self.policy.has_news):
+            return []
         self._checks.send()
         self._holds.repeat_outdated()
         return self._unsent.take() + self.policy.take_refreshes(self._started)

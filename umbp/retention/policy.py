@@ -32,6 +32,7 @@ class RetentionPolicy:
     Attributes:
         is_exclusive: Whether the pool evicts its copies of GPU blocks first.
         is_disk_slow: Whether a disk below the pool reads too slowly to replace host memory.
+        has_news: False if ``take_refreshes`` would return nothing, as in most steps.
         has_skipped_decode_kv: Whether ``stores_decode_kv`` has ever returned False.
     """
 
@@ -69,7 +70,7 @@ class RetentionPolicy:
         self._pool_size = pool.exclusive / self._unit
         self._disk_ratios: dict[int, float] = {}  # By rank.
         self._first_ratio = pool.capacity / max(1, pool.exclusive)  # Until a rank has reported.
-        self.is_disk_slow = self.has_skipped_decode_kv = False
+        self.is_disk_slow = self.has_skipped_decode_kv = self.has_news = False
         self.blocks = BlockPriorities(rules, gpu)
         self._refreshes: list[Refresh] = []
         self._dropped: list[Dropped] = []
@@ -115,7 +116,7 @@ class RetentionPolicy:
         hashes, unit = request.source.block_hashes, self._rules.hash_tokens
         prompt = hashes[: ending.prompt_tokens // unit]
         output = hashes[len(prompt) : len(hashes) - len(hashes) % self._block_hashes]
-        others, self._other_blocks = self._other_blocks, 0
+        others, self._other_blocks, self.has_news = self._other_blocks, 0, True
         ratios = self._disk_ratios.values()
         ratio = 0.0 if self.is_disk_slow else min(ratios, default=self._first_ratio)
         priority = self._model.observe(
@@ -168,7 +169,7 @@ class RetentionPolicy:
             # The evict-first copies that the pool still has are now the only ones.
             for part in self._gpu.take_deferred() if self._has_evict_first_copies else ():
                 self._refreshes += (one for one, _ in self.blocks.take_unordered(part, self.now))
-            self._has_evict_first_copies = False
+            self._has_evict_first_copies, self.has_news = False, True
         self.choose_mode()
 
     def take_refreshes(self, started: Iterable[Record]) -> list[Refresh]:
@@ -184,7 +185,7 @@ class RetentionPolicy:
             for dropped in due:
                 if dropped.number not in ending:
                     self._give_up(dropped)
-        refreshes, self._refreshes = self._refreshes, []
+        refreshes, self._refreshes, self.has_news = self._refreshes, [], bool(due)
         return refreshes
 
     def _give_up(self, dropped: Dropped) -> None:

@@ -154,7 +154,7 @@ class Refreshes:
     def are_due(self, now_s: float) -> bool:
         """Returns whether a hold must begin, end or be renewed, or a running request refreshed."""
         self._follow_queue()
-        if self._unwanted or self._may_hold() or self._may_renew(now_s):
+        if self._unwanted or self._may_hold() or (self.held and self._may_renew(now_s)):
             return True
         return self._has_aged(now_s)
 
@@ -242,8 +242,6 @@ class Refreshes:
         With holds of 131,072 keys, a round is due 8 s after the start of the last one. If enough
         blocks were stored since (see ``ROUNDS_PER_TURNOVER``), it is due after 2 s.
         """
-        if not self.held:
-            return False
         keys, (least, most) = self._held_keys, KEYS_PER_S
         gap_s = min(REFRESH_S, max(ROUND_GAP_S, keys / least))
         # A request that only waits for its lookup or its load needs no renewal.

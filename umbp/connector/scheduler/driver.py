@@ -205,8 +205,7 @@ class CoreDriver:
         metadata = StepMetadata(
             self.core.epoch, cancels=cancels, refused=refused, number=self.core.steps.number
         )
-        blocks = self.core.store_queue.sendable_blocks(is_flushing=is_flushing)
-        for lease in self.core.steps.take_ready(computes=computes, blocks=blocks):
+        for lease in self._take_ready(computes, is_flushing) if self.core.steps.unsent else ():
             if lease.state is LeaseState.SUBMITTED:
                 sent.append(lease)
                 self.give(LeaseSent(lease.job_id))
@@ -221,3 +220,7 @@ class CoreDriver:
             stores = [lease for lease in sent if lease.kind is LeaseKind.STORE]
             metadata.unread = unread_loads(self.core, stores, starts_requests=starts_requests)
         return metadata, sent
+
+    def _take_ready(self, computes: bool, is_flushing: bool) -> list[TransferLease]:
+        blocks = self.core.store_queue.sendable_blocks(is_flushing=is_flushing)
+        return self.core.steps.take_ready(computes=computes, blocks=blocks)

@@ -156,8 +156,9 @@ class RetentionLink:
     def add_refreshes(self, message: StepMetadata, computes: bool, starts_requests: bool) -> None:
         """Adds the refreshes that go with a message's transfers. Call it once per step."""
         self._retention.step(has_transfers=bool(self._core.leases))
-        if not self._timing.puts_off(message, computes=computes, starts_requests=starts_requests):
-            message.refreshes = [*map(_plan_of, self._retention.take_refreshes())]
+        waits = self._timing.puts_off(message, computes=computes, starts_requests=starts_requests)
+        if not waits and (refreshes := self._retention.take_refreshes()):
+            message.refreshes = [*map(_plan_of, refreshes)]
 
 
 def _gpu_tokens(request: RequestContext) -> int:
