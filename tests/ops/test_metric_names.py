@@ -30,12 +30,16 @@ VLLM_OWN: Final = {
     "time_to_first_token_seconds_bucket",
 }
 
+REMOVED: Final = {"umbp_requests"}
+"""Only the upgrade steps may name these."""
+
 
 def test_every_metric_that_is_named_exists() -> None:
     named = {
         name
         for path in FILES
         for name in re.findall(r"vllm(?::|\[:_\]|_(?=umbp_))(\w*[a-z])\b", path.read_text())
+        if not (name in REMOVED and path.name in ("CHANGELOG.md", "upgrade.md"))
     }
     ours = {name for metric in METRICS for name in (metric.name, *metric.series)}
     assert named - {name.removeprefix("vllm:") for name in ours} == VLLM_OWN

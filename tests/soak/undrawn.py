@@ -186,6 +186,7 @@ SETTINGS: Final = (
         tests="""
         e2e/test_engine_refusals.py::test_a_mistake_is_found_before_vllm_starts_a_worker
         cases/test_theme_08_namespaces.py::test_case_8_8_hash_and_seed_are_part_of_the_namespace
+        unit/connector/test_support.py::test_new_weights_in_a_running_engine_are_refused_with_a_shared_pool_only
         """,
     ),
     Undrawn(

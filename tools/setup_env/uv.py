@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import ast
 import functools
-import importlib.util
+import importlib.machinery
 import os
 import shutil
 import subprocess
@@ -101,7 +101,7 @@ def _settings_of_pip() -> dict[str, str]:
 @functools.cache
 def _pip() -> list[str | Path]:
     """Returns the command of pip. Debian and Ubuntu have it in a separate package."""
-    if importlib.util.find_spec("pip"):
+    if importlib.machinery.PathFinder.find_spec("pip"):  # Past the import hook of setuptools.
         return [sys.executable, "-m", "pip"]
     try:
         folder = apt.PrivateApt(layout.APT).unpack("python3-pip-whl")

@@ -13,7 +13,7 @@ from umbp.backends.cache.manager import LocalManager
 from umbp.backends.cache.policies.priority import PriorityPolicy
 from umbp.retention.engine import Ending, PoolBlocks
 from umbp.retention.planner import Retention
-from umbp.sizing.engine import DenseRules, ReplayedCache, ReplayedRequest
+from umbp.sizing.engine import DenseRules, Evicted, ReplayedCache, ReplayedRequest
 from umbp.sizing.gpu import leading, unshared_blocks
 from umbp.sizing.log import Log, Progress, quiet, tracked
 
@@ -21,6 +21,9 @@ UNLIMITED_BYTES: Final = 1 << 62
 
 _OBJECT_BYTES: Final = 4096
 """Any size will do, because the pool holds no KV."""
+
+_JOINED_SHARE: Final = 1 / 16
+"""The largest part of the pool that the deferred stores of several prompts may take at once."""
 
 
 def restored_tokens(  # noqa: PLR0913 - keyword-only
@@ -65,6 +68,7 @@ class _Engine:
 
     def __init__(self, gpu: ReplayedCache, room: int, pool_blocks: int) -> None:
         self._gpu, self._block_tokens = gpu, gpu.block_tokens
+        self._joined_max = room * _JOINED_SHARE
         self._manager = LocalManager(room * _OBJECT_BYTES, PriorityPolicy)
         self._manager.register([_OBJECT_BYTES])
         pool = PoolBlocks(pool_blocks, pool_blocks if gpu.block_count else 0)
@@ -90,18 +94,29 @@ class _Engine:
         if self._gpu.defers:
             self._gpu.defer([*keys[:lost_end], *keys[resumed:end]])
         else:
-            self._store(keys, resumed, prompt_end)
+            self._store(keys, resumed, end)
             self._store(keys, 0, lost_end)
-            self._store(keys, prompt_end, end)
         request.planned_tokens = request.store_end_tokens
         retention.finished(request, Ending(keys, prompt_tokens, len(keys) * size))
         retention.ended(request, has_blocks=True)
         retention.drained(request)
         self._refresh()
         if (due := self._gpu.use(keys)) is not None:
+            self._offload(due)
+
+    def _offload(self, due: Evicted) -> None:
+        """Runs deferred stores, and gives their blocks their priorities.
+
+        An engine's steps reach these blocks a few at a time. One store for all is faster, and
+        differs only if it takes a large part of the pool.
+        """
+        if is_joined := len(due.block_ids) <= self._joined_max:
             self._store(due.block_hashes[::-1], 0, len(due.block_ids))
-            retention.offloaded([due])
-            self._refresh()
+        self._retention.offloaded([due])
+        for one in self._retention.take_refreshes():
+            if not is_joined and one.hashes[0] in due.block_hashes:
+                self._store(one.hashes, 0, len(one.hashes))
+            self._manager.refresh(Prefix(one.hashes, one.use, priority=one.priority))
 
     def _refresh(self) -> int:
         """Gives the pool its refreshes. Returns the end of the blocks to store again, or 0."""

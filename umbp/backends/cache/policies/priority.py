@@ -17,7 +17,7 @@ from typing import Final
 import numpy as np
 
 from umbp.backends.base import Int64Array, Prefix, PrefixUse
-from umbp.backends.cache.columns import as_array, pieces
+from umbp.backends.cache.columns import FEW, as_array, pieces
 from umbp.backends.cache.policies.base import ABSENT, Access, EvictionPolicy
 from umbp.backends.cache.policies.linked import LinkedList
 
@@ -187,6 +187,10 @@ class PriorityPolicy(EvictionPolicy):
 
     def _nodes(self, slots: Sequence[int]) -> Int64Array:
         """Returns a prompt's slots as an array in reverse order, without ``ABSENT`` and repeats."""
+        if len(slots) < FEW:
+            distinct = dict.fromkeys(slots)
+            distinct.pop(ABSENT, None)
+            return as_array([*reversed(distinct)])
         found = as_array(slots)[::-1]
         return self._list.distinct(found[found != ABSENT])
 
