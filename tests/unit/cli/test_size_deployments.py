@@ -377,7 +377,12 @@ def test_an_engine_that_only_joins_a_server_is_sized_by_that_server(size, tmp_pa
         own = shared_disk(disk_path=str(tmp_path))
         sizes = {"capacity_bytes": 8 * MIB, "disk_capacity_bytes": 16 * MIB}
         PoolSettings(disk_path=str(tmp_path), **sizes).write(parse_address(joins["address"]))
-        assert size("--replicas 4", options=joins) == size("--replicas 4", options=own)
+        joined, started = (size("--replicas 4", options=one) for one in (joins, own))
+    # Only the way to lift the write budget differs.
+    flag, option = "give umbp serve shared --disk-write-bytes-per-s 1GiB", "disk_write_bytes_per_s"
+    assert flag in joined["advice"]
+    joined["advice"] = joined["advice"].replace(flag, f'set "{option}": "1GiB"')
+    assert joined == started
 
 
 def test_it_warns_that_a_shared_pool_ends_at_its_host(size):
