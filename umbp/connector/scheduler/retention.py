@@ -65,7 +65,7 @@ class RetentionLink:
     _failures: FailureLog = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._failures = FailureLog(logger, "the pool may keep the wrong KV; report this error")
+        self._failures = FailureLog(logger, "the pool may evict useful KV; report this error")
 
     def note_error(self, error: Exception) -> None:
         if self._strict:

@@ -119,7 +119,6 @@ class SchedulerSide:
         self._scheduler: Scheduler = ForeignScheduler()
         self._reuse: GpuReuse | None = None
         self._disk: DiskHits | None = None
-        self._capacity_misses: CapacityMisses | None = None
         self._explainer: MissExplainer | None = None
         self._follows_end = True
 
@@ -388,8 +387,7 @@ class SchedulerSide:
         if self._disk is not None:
             self.retention.policy.is_disk_slow = self._disk.judge_reads(request.num_tokens)
         self._driver.give(self._link.finished(context, block_ids, is_reusable))
-        if self._capacity_misses is not None:
-            self._capacity_misses.finished(context, block_ids)
+        self._capacity_misses.finished(context, block_ids)
         sizes = {self._rules.hash_tokens, *(group.block_tokens for group in self._rules.groups)}
         ended = ended_copy(context.source, self._block_pool, sizes)
         self._pins.hand_over(context.source, ended)
@@ -513,7 +511,7 @@ class SchedulerSide:
                 if self._explainer is not None:
                     self._explainer.job_reported(result, self._clock())
             self._driver.give(event_of(result))
-        if metadata.results and self._capacity_misses is not None:
+        if metadata.results:
             self._capacity_misses.transfers_ended()
         for speed in metadata.disks:
             self.retention.policy.note_disk(speed.rank, speed.size_ratio)
@@ -599,7 +597,7 @@ class SchedulerSide:
             **(self._lookups.counters() if self._lookups is not None else {}),
             **self.core.counters.as_dict(),
             **self._bytes,
-            **(self._capacity_misses.counters if self._capacity_misses is not None else {}),
+            **self._capacity_misses.counters,
             **attrs.asdict(lazy, recurse=False),
             "events_refused": self._driver.refused_events,
             "overlap_pauses": self._overlap.rate.pauses if self._overlap is not None else 0,

@@ -105,5 +105,8 @@ def _remove(rank_folder: Path) -> str:
 
 
 def _leads_to_another_user(path: Path) -> bool:
-    """Whoever can write to the volume could otherwise make root delete files anywhere."""
+    """Returns whether a user's link leads to a file of someone else.
+
+    With such a link, that user could make root delete any file.
+    """
     return path.lstat().st_uid not in (0, os.geteuid(), path.stat().st_uid)
