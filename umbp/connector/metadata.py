@@ -255,11 +255,13 @@ class DiskSpeed:
         block_s: The seconds to read a block, by group. Empty until a read has shown them.
         size_ratio: The disk's capacity divided by that of the pool in host memory. 0 while the disk
             fails or is behind with its writes.
+        is_readable: False while lookups cannot see the disk's KV, as when another engine has it.
     """
 
     rank: int
     block_s: dict[int, float]
     size_ratio: float = 0.0
+    is_readable: bool = True
 
 
 @attrs.define

@@ -20,6 +20,7 @@ from umbp.backends.lookup.server import SERVERS
 from umbp.backends.lookup.sockets import listener
 from umbp.connector.identity.engine import Identity
 from umbp.connector.kv.topology import Topology
+from umbp.connector.metadata import DiskSpeed
 from umbp.connector.start.config import STALL_LIMIT_MS, Addresses, ConnectorConfig
 from umbp.connector.start.hosts import HostId, require_one_host, this_host
 from umbp.connector.vllm_compat.network import host_address
@@ -49,6 +50,7 @@ class Greeting:
     lookup_socket: Path | None
     pin_socket: Path | None
     block_bytes: int | None = None
+    unreadable_disks: tuple[DiskSpeed, ...] = ()
     # False if umbp has not found vLLM's worker. Nothing would then watch the weights.
     has_worker: bool = True
     # The rest is equal on all ranks.

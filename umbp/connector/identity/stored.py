@@ -331,6 +331,12 @@ def _usable(
     return f"can use none of {total} on disk, which differs in {shown}{more}"
 
 
+def while_held(summary: str) -> str:
+    """Returns the start line's text on the disk as it must read while another engine has that."""
+    later = summary.replace("; can use ", "; will get ")
+    return f"{later}; another engine holds the disk, so this one restores nothing from it yet"
+
+
 def _shown_differences(
     manifest: dict[str, Any], label: dict[str, Any]
 ) -> dict[str, tuple[str, str]]:

@@ -17,6 +17,7 @@ from umbp.backends.base import (
     implements,
 )
 from umbp.backends.copying.streams import sleeping_event
+from umbp.backends.disk_state import DiskState
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.layered import SPAN_ALIGNMENT_BYTES
 from umbp.backends.lookup.local import tiers_in
@@ -26,6 +27,7 @@ from umbp.backends.shared_epoch import FollowsEpochs
 from umbp.connector.identity.engine import Identity
 from umbp.connector.identity.epoch_watch import open_epoch
 from umbp.connector.identity.handshake import Greeting
+from umbp.connector.identity.stored import while_held
 from umbp.connector.kv.kinds import has_state
 from umbp.connector.kv.layout import kv_memory, layer_spans
 from umbp.connector.kv.pool_sizes import PoolSizes, block_bytes
@@ -136,14 +138,16 @@ class WorkerParts:
             loads_may_arrive=loads_may_arrive(self._vllm_config, kv_cache_config),
         )
         obstacle = obstacle or self._open_layers(self._side, kv_caches, kv_cache_config)
-        own = self._side.pool_stats().capacity_bytes, memory.layouts
-        self._capacities, self._layouts = zip(
+        stats = self._side.pool_stats()
+        own = stats.capacity_bytes, memory.layouts, stats.disk.get(DiskState.HELD.gauge)
+        self._capacities, self._layouts, are_held = zip(
             *of_each_rank(own, self._config.rank_count), strict=True
         )
         self.disk_speed = self._watch_disk(self._side)
         if self._rank == 0:
             summary = self._summary(kv_cache_config, describe_loads(*engine, obstacle))
-            logger.info("%s%s", summary, self._identity_summary)
+            stored = self._identity_summary
+            logger.info("%s%s", summary, while_held(stored) if any(are_held) else stored)
         return self._side
 
     @property
@@ -159,6 +163,7 @@ class WorkerParts:
             lookup_socket=self._server.path if self._server else None,
             pin_socket=self._pin_server.path if self._pin_server else None,
             block_bytes=largest_block_bytes(kv_cache_config),
+            unreadable_disks=self.disk_speed.if_unreadable() if self.disk_speed else (),
             identity=identity,
             topology=self._config.topology,
             instance=self._config.instance(self._keyspace),
