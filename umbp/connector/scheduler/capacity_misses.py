@@ -89,6 +89,7 @@ class CapacityMisses:
         self._pool_tokens = pool_blocks * self._block_tokens / max(1, full_count)
         # Decaying sums: the tokens that recent requests have computed, and the samples among them.
         self._new_tokens = self._new_samples = 0.0
+        self._ranks_without_disk: set[int] = set()
 
     # ------------------------------------------------------------ what a pool could have
 
@@ -222,12 +223,20 @@ class CapacityMisses:
         """Returns whether the history is complete enough that a prompt which it lacks must be new.
 
         That needs all engines of the pool to write to the history, and the history to reach back
-        about twice as far as the pool does.
+        about twice as far as the pool does. A disk that cannot be read may have any prompt.
         """
         samples = (
             _POOLS_SPANNED * self._pool_tokens * self._new_samples / max(1.0, self._new_tokens)
         )
-        return self._history.is_complete and self._history.spans(samples)
+        return self._history.is_complete and self._history.spans(samples) and not self.lacks_disk
+
+    def note_disk(self, rank: int, *, is_readable: bool) -> None:
+        (self._ranks_without_disk.discard if is_readable else self._ranks_without_disk.add)(rank)
+
+    @property
+    def lacks_disk(self) -> bool:
+        """Whether the pool has a disk that some rank cannot read now."""
+        return bool(self._ranks_without_disk)
 
     @property
     def sees_all_stores(self) -> bool:

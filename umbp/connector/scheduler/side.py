@@ -515,6 +515,7 @@ class SchedulerSide:
             self._capacity_misses.transfers_ended()
         for speed in metadata.disks:
             self.retention.policy.note_disk(speed.rank, speed.size_ratio)
+            self._capacity_misses.note_disk(speed.rank, is_readable=speed.is_readable)
             if self._disk is not None:
                 self._disk.note_speed(speed)
         for loss in metadata.losses:
