@@ -121,8 +121,9 @@ def test_host_memory_gives_its_part_if_every_rank_has_it(make_site, tmp_path):
     site.engine.connector._report_files.write.flush(30)
     (log,) = reports.glob("*.lookups.jsonl")
     assert json.loads(log.read_text().splitlines()[-1])["first_missing"] is None
-    assert read_lookups(log)[-1].why.startswith(f"the disk has {site.whole - 40} more tokens")
-    assert read_lookups(log)[-1].cause == "slow_disk"
+    *_, last = read_lookups(log)
+    assert last.why.startswith(f"the disk has {site.whole - 40} more tokens")
+    assert last.cause == "slow_disk"
 
 
 def test_an_early_block_is_read_for_the_many_that_follow_it_in_memory(make_site):

@@ -2,15 +2,12 @@
 """``umbp explain``: says why engines do not share KV, or why lookups find nothing."""
 
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated
 
 import typer
 
 from umbp.errors import ConfigError
-from umbp.explain.files import LOOKUPS, MANIFESTS, newest, reports_in
-from umbp.utils.shell import shell_word
-
-_TRACE: Final = '{"umbp_trace"'
+from umbp.explain.files import LOOKUPS, MANIFESTS, TRACES, newest, reports_in
 
 
 def explain(
@@ -25,24 +22,23 @@ def explain(
     ],
     last: Annotated[int, typer.Option(min=1, metavar="N", help="How many lookups to show.")] = 20,
     show_all: Annotated[
-        bool, typer.Option("--all", help="Also show the fields that are equal.")
+        bool, typer.Option("--all", help="Also show equal fields, or each first missing block.")
     ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> int:
     """Say why prompts get no cache hits.
 
     Reads files that engines wrote to report_dir. With two manifests, shows how they differ and what
-    to change so that the two engines share KV. With a log of lookups, shows why each request got no
-    more KV. Exit status 0: the manifests are equal, or a lookup found KV; otherwise 1.
+    to change so that the two engines share KV. With a log of lookups, shows which share of the
+    tokens hit, where prompts part from earlier ones, and why each request got no more KV. A log may
+    have any size, and its lines 64 MiB. Exit status 0: the manifests are equal, or a lookup found
+    KV; otherwise 1.
     """
     from umbp.explain.report import explain_lookups, explain_manifests
 
     files = _files(files)
-    for path in files:
-        if path.read_bytes().startswith(_TRACE.encode()):
-            raise ConfigError(f"{path} is a trace; show it with `umbp trace {shell_word(path)}`")
-    if all(path.name.endswith(".jsonl") for path in files):
-        return explain_lookups(newest(files, "logs"), last, as_json=as_json)
+    if len(files) == 1 or all(path.suffix == ".jsonl" and not path.match(TRACES) for path in files):
+        return explain_lookups(newest(files, "logs"), last, show_all=show_all, as_json=as_json)
     match files:
         case [first, second]:
             return explain_manifests(first, second, show_all=show_all, as_json=as_json)

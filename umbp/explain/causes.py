@@ -9,6 +9,9 @@ from umbp.explain.meanings import Meaning
 _NO_ACTION: Final = "this needs no action"
 _SUBCLASS: Final = "derive the class of --scheduler-cls from vLLM's Scheduler"
 
+MORE_CHECKPOINTS: Final = "--prefix-cache-retention-interval adds more checkpoints"
+"""Only for a model with sliding windows and no recurrent state. vLLM refuses it for others."""
+
 CAUSES: Final = {
     MissCause.LOOKUPS_OFF: Meaning(
         "the engine does not look up KV", "set option enable_lookup to true"
@@ -36,7 +39,7 @@ CAUSES: Final = {
     ),
     MissCause.PROMPT_TOO_SHORT: Meaning(
         "the prompt is too short to restore a block",
-        "if a model with Mamba layers has long blocks, set --prefix-match-unit",
+        "if umbp's startup line names a flag for hits inside a block, set it",
     ),
     MissCause.GPU_HIT: Meaning("the GPU has all that umbp could restore", _NO_ACTION),
     MissCause.MAX_LOAD_TOKENS: Meaning(
@@ -80,24 +83,37 @@ CAUSES: Final = {
     ),
     MissCause.RESET: Meaning(
         "the cache was reset, or the weights changed, after this prefix was stored",
-        "if you did not expect this, look for calls of reset_prefix_cache on the pool's engines",
+        "if you did not expect this, look for calls of `umbp reset` or reset_prefix_cache",
     ),
     MissCause.NO_CHECKPOINT: Meaning(
         "an earlier request shared more tokens, but the pool has no checkpoint after them",
-        "the next prompt with this prefix will hit; --prefix-cache-retention-interval adds more",
+        "the next prompt with this prefix will hit",
     ),
     MissCause.NOT_STORED_YET: Meaning(
         "a request with this prefix is still running or storing",
         "if later prompts with this prefix miss, too, see their cause",
     ),
+    MissCause.PREFIX_CHANGED: Meaning(
+        "an earlier prompt had much of this text, but after other tokens",
+        "remove what changes, or move it behind the text that stays; in the first block, another "
+        "cache_salt or LoRA adapter has the same effect",
+    ),
+    MissCause.DISK_UNAVAILABLE: Meaning(
+        "the disk may have more, but another engine holds it, or it is opening or has failed",
+        "end the engine that holds it, or give each its own disk_path; `umbp status` and the "
+        "engine's log show the disk's state",
+    ),
+    MissCause.NEW_TURN: Meaning(
+        "the prompt continues an earlier one, and only its new end is prefilled", _NO_ACTION
+    ),
     MissCause.NEVER_STORED: Meaning(
         "no request has stored the next block since the pool started",
-        "if the prefix is not new, compare the prompts, their cache_salt and their engines, "
-        "and check kv_role, save_decode_cache and max_offload_tokens",
+        "a first prompt needs no action; if another engine has served it, give `umbp explain` the "
+        "report_dir of both; if this one has, check kv_role and max_offload_tokens",
     ),
     MissCause.NOT_IN_POOL: Meaning(
         "the pool lacks a block, and umbp does not know whether it ever had it",
-        "compare the prompts and their cache_salt; if they are equal, enlarge the pool",
+        "a first prompt needs no action; if the pool has had it, enlarge the pool",
     ),
     MissCause.OTHER_CONNECTOR: Meaning(
         "vLLM took the hit of another connector", "list umbp first in the MultiConnector"

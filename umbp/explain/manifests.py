@@ -14,8 +14,9 @@ import attrs
 from umbp.connector.identity import fields
 from umbp.connector.identity.hiding import comparable, has_tag
 from umbp.errors import ConfigError
-from umbp.explain import read_report
+from umbp.explain.files import MANIFESTS, refuse_trace
 from umbp.explain.meanings import meaning_of
+from umbp.utils.text_files import read_settings
 
 _SEED: Final = "hash.seed"
 
@@ -34,10 +35,15 @@ class ManifestRow:
 
 def read_manifest(path: Path) -> dict[str, Any]:
     """Returns the fields of a manifest file. Checks only that there is a field ``manifest``."""
-    text = read_report(path, "*.manifest.json")
+    try:
+        text = read_settings(path)[0]
+    except ValueError as error:
+        raise ConfigError(f"{path} cannot be read: {error}; name a file {MANIFESTS}") from error
+    refuse_trace(path, text)
     try:
         found = json.loads(text)
-    except ValueError:
+        compare(found, found)  # It follows fewer levels than the parser does.
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         found = None
     if not (isinstance(found, dict) and isinstance(found.get("manifest"), dict)):
         raise ConfigError(

@@ -2,13 +2,14 @@
 """Prints how two manifests differ, and why lookups have found no more KV."""
 
 import sys
-from collections import Counter
+from collections import deque
 from pathlib import Path
 
 import attrs
 
-from umbp.explain.lookups import MEANINGS_BY_CAUSE, read_lookups
+from umbp.explain.lookups import MEANINGS_BY_CAUSE, LookupRow, read_lookups
 from umbp.explain.manifests import compare, read_manifest
+from umbp.explain.summary import Summary
 from umbp.utils.console import open_console, print_json, print_rows, say
 
 
@@ -45,28 +46,33 @@ def explain_manifests(first: Path, second: Path, *, show_all: bool, as_json: boo
     return 1 if different else 0
 
 
-def explain_lookups(path: Path, last: int, *, as_json: bool) -> int:
-
-    rows = read_lookups(path)
-    hits = sum(row.is_hit for row in rows)
+def explain_lookups(path: Path, last: int, *, show_all: bool, as_json: bool) -> int:
+    """Prints the ``last`` rows of a log, and a summary of all. Returns 1 if none was a hit."""
+    summary, rows = Summary(), deque[LookupRow](maxlen=min(last, sys.maxsize))
+    for row in read_lookups(path):
+        summary.add(row)
+        rows.append(row)
     if as_json:
-        print_json([attrs.asdict(row) for row in rows[-last:]])
-        return 0 if hits else 1
-    cells = [
-        (
-            row.request_id,
-            str(row.prompt_tokens),
-            str(row.local_tokens),
-            "failed" if row.hit_end_tokens is None else str(row.hit_end_tokens),
-            ": ".join(filter(None, (row.cause, row.why))),
-        )
-        for row in rows[-last:]
-    ]
-    columns = ("request", "prompt", "local", "hit to", "why not further")
-    print_rows(open_console(sys.stdout), columns, cells)
-    say()
-    for cause, count in Counter(row.cause for row in rows).most_common():
-        if meaning := MEANINGS_BY_CAUSE.get(cause):
-            say(f"{cause} ({count}): {meaning.what}", f"  -> {meaning.advice}")
-    say(f"{hits} of the last {len(rows)} lookups found something to load")
-    return 0 if hits else 1
+        print_json([attrs.asdict(row) for row in rows])
+    else:
+        cells = [
+            (
+                row.request_id,
+                str(row.prompt_tokens),
+                str(row.local_tokens),
+                "failed" if row.hit_end_tokens is None else str(row.hit_end_tokens),
+                _why_not_further(row, show_all=show_all),
+            )
+            for row in rows
+        ]
+        columns = ("request", "prompt", "local", "hit to", "why not further")
+        print_rows(open_console(sys.stdout), columns, cells)
+        say("", *summary.lines())
+    return 0 if summary.has_hit else 1
+
+
+def _why_not_further(row: LookupRow, *, show_all: bool) -> str:
+    """Returns a row's cause. Only a failure, or a cause without a summary, needs its details."""
+    if show_all or row.hit_end_tokens is None or row.cause not in MEANINGS_BY_CAUSE:
+        return ": ".join(filter(None, (row.cause, row.why)))
+    return row.cause + f", parts at {row.parts_at_token}" * (row.parts_at_token is not None)

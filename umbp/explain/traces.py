@@ -4,16 +4,60 @@
 import difflib
 import json
 import re
+from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 
 from umbp.errors import ConfigError
-from umbp.explain import read_report
-from umbp.explain.files import TRACES, newest, reports_in
+from umbp.explain.files import TRACES, newest, read_lines, reports_in
 from umbp.trace.perfetto import as_perfetto
-from umbp.trace.replay import Played, play
+from umbp.trace.replay import Played, play_numbered
 from umbp.trace.story import tell
 from umbp.utils.console import say
+
+
+class _Notes:
+    """Keeps what the command prints of a trace, while its events pass by.
+
+    Attributes:
+        ids: Of all requests, in their order.
+        story: The first event, and those of each request whose id contains ``request``.
+    """
+
+    def __init__(self, request: str | None, *, shows_all: bool) -> None:
+        self.ids: dict[str, None] = {}
+        self.story: list[Played] = []
+        self.differences: list[str] = []
+        self._request, self._shows_all = request, shows_all
+        self._moved_ids: set[str] = set()
+        self._event_count = self._difference_count = 0
+        self._seconds = 0.0
+
+    def taken(self, one: Played) -> Played:
+        parts = one.line, *one.line.get("commands", ())
+        named = [str(part["request_id"]) for part in parts if part.get("request_id")]
+        # A transfer of free blocks belongs to no request.
+        moved = [move.request_id for move in one.transitions if move.request_id]
+        self._moved_ids.update(moved)
+        if not self.story or (
+            self._request is not None and any(self._request in name for name in named + moved)
+        ):
+            self.story.append(one)
+        self.ids.update(dict.fromkeys(named))
+        if one.difference and (self._shows_all or not self.differences):
+            self.differences.append(f"line {one.number}, {one.line['event']}: {one.difference}")
+        self._event_count += 1
+        self._difference_count += bool(one.difference)
+        self._seconds = one.now_s - self.story[0].now_s
+        return one
+
+    def summary(self) -> str:
+        count = self._difference_count
+        verdict = f"{count} of them differ in the replay" if count else "the replay is equal"
+        if self.story and self.story[0].difference is None:
+            verdict = "an earlier release wrote the trace, so its commands are not compared"
+        events = f"{self._event_count} events of {len(self._moved_ids)} requests"
+        return f"{events} in {self._seconds:.3f} s: {verdict}"
 
 
 def show_trace(file: Path, perfetto: Path | None, request: str | None, *, shows_all: bool) -> int:
@@ -22,30 +66,22 @@ def show_trace(file: Path, perfetto: Path | None, request: str | None, *, shows_
     if request and file.is_dir():
         # Each data-parallel engine has a trace, and keeps the one before it.
         files = [one for one in (*files, *file.glob(f"{TRACES}.1")) if _has(one, request)] or files
-    played = _read(newest(files, "traces"))
-    if perfetto is not None:
+    path, notes = newest(files, "traces"), _Notes(request, shows_all=shows_all)
+    played = map(notes.taken, play_numbered(read_lines(path, TRACES), str(path)))
+    if perfetto is None:
+        deque(played, maxlen=0)
+    else:
         _write(perfetto, json.dumps(as_perfetto(played)))
     if request is not None:
-        for name in _meant(played, request):
+        for name in _meant(list(notes.ids), request):
             if name != request:
                 say(f"request {name}")
-            say(*tell(played, name))
-    differences = [one for one in played if one.difference]
-    for one in differences if shows_all else differences[:1]:
-        say(f"line {one.number}, {one.line['event']}: {one.difference}")
+            say(*tell(notes.story, name))
+    for line in notes.differences:
+        say(line)
     if request is None:
-        say(_summary(played, len(differences)))
-    return 1 if differences else 0
-
-
-def _read(path: Path) -> list[Played]:
-    lines = read_report(path, "*.trace.jsonl").splitlines()
-    if lines and not lines[-1].endswith("}"):
-        # The engine died while it wrote this line.
-        del lines[-1]
-    if not lines:
-        raise ConfigError(f"{path} is empty; name a file *.trace.jsonl")
-    return list(play(lines, str(path)))
+        say(notes.summary())
+    return 1 if notes.differences else 0
 
 
 def _write(path: Path, text: str) -> None:
@@ -58,13 +94,12 @@ def _write(path: Path, text: str) -> None:
 
 
 def _has(path: Path, request: str) -> bool:
-    return json.dumps(request)[1:-1] in read_report(path, TRACES)
+    written = json.dumps(request)[1:-1]
+    return any(written in line for _, line in read_lines(path, TRACES))
 
 
-def _meant(played: Sequence[Played], request: str) -> list[str]:
+def _meant(ids: Sequence[str], request: str) -> list[str]:
     """Returns vLLM's own ids for the id that a client has, or for the beginning of one id."""
-    named = (part for one in played for part in (one.line, *one.line.get("commands", ())))
-    ids = list(dict.fromkeys(str(part["request_id"]) for part in named if part.get("request_id")))
     if request in ids:
         return [request]
     # vLLM appends the number of the prompt and a random part, and prepends that of the sample.
@@ -79,15 +114,3 @@ def _meant(played: Sequence[Played], request: str) -> list[str]:
     problem = f"{len(found)} ids begin so" if found else "there is no such request"
     near = found[:5] or difflib.get_close_matches(request, ids, n=5, cutoff=0)
     raise ConfigError(f"--request {request}: {problem}; try {', '.join(near)}")
-
-
-def _summary(played: Sequence[Played], differences: int) -> str:
-    # A transfer of free blocks belongs to no request.
-    requests = {move.request_id for one in played for move in one.transitions} - {""}
-    seconds = played[-1].now_s - played[0].now_s if played else 0.0
-    verdict = (
-        f"{differences} of them differ in the replay" if differences else "the replay is equal"
-    )
-    if played and played[0].difference is None:
-        verdict = "an earlier release wrote the trace, so its commands are not compared"
-    return f"{len(played)} events of {len(requests)} requests in {seconds:.3f} s: {verdict}"

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import attrs
+import msgspec
 
 from umbp.errors import ConfigError, UmbpError
 from umbp.fsm import Core, CoreLimits, TransferLease, Wait
@@ -18,6 +19,10 @@ from umbp.trace.recorder import FORMAT, ObservedCore, Observer
 
 _LIMITS: Final = attrs.fields_dict(CoreLimits).keys()
 _RENAMED: Final = {"unit_tokens": "hash_tokens"}
+_MALFORMED: Final = (
+    *(ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError),
+    msgspec.MsgspecError,
+)
 
 
 @attrs.frozen
@@ -54,6 +59,11 @@ class Played:
 
 def play(lines: Iterable[str], where: str) -> Iterator[Played]:
     """Replays a trace, and yields each line. ``where`` is the trace's name in error messages."""
+    return play_numbered(enumerate(lines, 1), where)
+
+
+def play_numbered(lines: Iterable[tuple[int, str]], where: str) -> Iterator[Played]:
+    """Like ``play``, for lines that come with their numbers."""
     transitions: list[Transition] = []
     has_waits = False  # Before format 3, traces lack the events that change a wait.
     is_old = False
@@ -75,7 +85,7 @@ def play(lines: Iterable[str], where: str) -> Iterator[Played]:
         )
 
     core: Core | None = None
-    for number, text in enumerate(lines, 1):
+    for number, text in lines:
         try:
             line = json.loads(text)
             if core is None:
@@ -89,13 +99,16 @@ def play(lines: Iterable[str], where: str) -> Iterator[Played]:
             else:
                 difference = _give(core, line)
             now_s = float(line["now_s"])
-        except (ValueError, KeyError, TypeError) as error:
+            msgspec.convert(line.get("commands", ()), list[dict[str, Any]])
+        except _MALFORMED as error:
             if isinstance(error, UmbpError):
                 raise
             raise ConfigError(
                 f"{where}, line {number}: not a line of a trace; name a file *.trace.jsonl"
             ) from error
         yield Played(number, now_s, line, tuple(transitions), difference)
+    if core is None:
+        raise ConfigError(f"{where} is empty; name a file *.trace.jsonl")
 
 
 def _new_core(header: Mapping[str, Any], observer: Observer) -> Core:

@@ -136,7 +136,7 @@ def test_lookups_say_what_was_missing(tmp_path: Path, capsys: pytest.CaptureFixt
     assert whys["d"] == "rank 1 is gone"
     assert main(["explain", str(path)]) == 0
     text = capsys.readouterr().out
-    assert "2 of the last 4 lookups found something to load" in text
+    assert "4 prompts had 309 tokens: the GPU had 48 (16 %), umbp restored 96 (31 %)" in text
     assert "rank 1 is gone" in text
     assert [row["request_id"] for row in rows(capsys, 0, "--last", "1", path)] == ["d"]
 

@@ -15,6 +15,7 @@ from typing import Any
 from umbp.backends.base import LookupAnswer, LookupQuestion
 from umbp.connector.kv.groups import BoolArray, GroupRules
 from umbp.connector.reporting.miss_cause import MissCause
+from umbp.connector.reporting.recent_prompts import Parting
 from umbp.connector.reporting.report_files import BoundedLines
 from umbp.fsm import RequestContext
 
@@ -36,6 +37,7 @@ class LookupLog:
         end_tokens: int,
         cause: MissCause,
         left_tokens: int = 0,
+        parting: Parting | None = None,
     ) -> None:
         """Logs a lookup's answer: the end of its hit, and the first missing block after that.
 
@@ -68,6 +70,10 @@ class LookupLog:
         facts = {"hit_end_tokens": end_tokens, "groups": groups, "first_missing": missing}
         if left_tokens:
             facts["left_on_disk_tokens"] = left_tokens
+        if parting is not None:
+            facts["parts_at_token"], facts["repeated_tokens"] = parting
+        if cause is MissCause.NO_CHECKPOINT and rules.checkpoints and not rules.has_state:
+            facts["has_windows"] = True
         self._add(context, local_tokens, cause=cause.value, **facts)
 
     def note_failed(
@@ -94,4 +100,6 @@ class LookupLog:
             "local_tokens": local_tokens,
             **facts,
         }
+        if context.source.num_tokens > context.source.num_prompt_tokens:
+            line["is_resumed"] = True
         self._lines.add(json.dumps(line))

@@ -39,6 +39,9 @@ class MissCause(str, enum.Enum):
     RESET = "reset"
     NO_CHECKPOINT = "no_checkpoint"
     NOT_STORED_YET = "not_stored_yet"
+    PREFIX_CHANGED = "prefix_changed"
+    DISK_UNAVAILABLE = "disk_unavailable"
+    NEW_TURN = "new_turn"
     NEVER_STORED = "never_stored"
     NOT_IN_POOL = "not_in_pool"
 

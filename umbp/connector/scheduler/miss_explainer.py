@@ -19,6 +19,7 @@ from umbp.connector.kv.hits import GroupsHit, Hit
 from umbp.connector.metadata import RankResult, TransferPlan
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.miss_cause import MissCause
+from umbp.connector.reporting.recent_prompts import RecentPrompts, SeenPrompt
 from umbp.connector.scheduler.admission_options import AdmissionOptions
 from umbp.connector.scheduler.capacity_misses import CapacityMisses
 from umbp.connector.vllm_compat.scheduler import Scheduler
@@ -68,12 +69,18 @@ class MissExplainer:
     _capacity_misses: CapacityMisses
     _scheduler: Scheduler
     _epochs: deque[int] = attrs.field(factory=lambda: deque(maxlen=_EPOCHS_KEPT), init=False)
+    _recent: RecentPrompts = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._recent = RecentPrompts(self._rules.hash_tokens)
 
     # ------------------------------------------------------------ the lookup
 
     def skipped(self, context: RequestContext, cause: MissCause) -> None:
         """Logs a request for which umbp does not ask the pool."""
         self._follow_epoch(context)
+        if cause is MissCause.GPU_HIT:
+            self._compare(context, context.local_tokens)
         self._log.note_skipped(context, _unless_short(cause, context))
 
     def failed(self, context: RequestContext, reason: str, *, is_screened: bool) -> None:
@@ -93,6 +100,7 @@ class MissExplainer:
     def found(self, context: RequestContext, result: LookupResult) -> None:
         """Logs a lookup that the pool has answered, with the reason why its hit is not longer."""
         self._follow_epoch(context)
+        prompt = self._compare(context, max(context.local_tokens, result.whole.end_tokens))
         self._log.note_found(
             context,
             result.question,
@@ -101,15 +109,23 @@ class MissExplainer:
             usable=result.usable,
             local_tokens=context.local_tokens,
             end_tokens=result.end_tokens,
-            cause=_unless_short(self._why_not_further(context, result), context),
+            cause=_unless_short(self._why_not_further(context, result, prompt), context),
             left_tokens=max(0, result.whole.end_tokens - result.end_tokens),
+            parting=prompt.parting,
         )
+
+    def _compare(self, context: RequestContext, hit_tokens: int) -> SeenPrompt:
+        request = context.source
+        tokens = getattr(request, "prompt_token_ids", None) or ()  # Embeddings have none.
+        return self._recent.note(context.request_id, tokens, request.block_hashes, hit_tokens)
 
     def _follow_epoch(self, context: RequestContext) -> None:
         if context.epoch not in self._epochs:
             self._epochs.append(context.epoch)
 
-    def _why_not_further(self, context: RequestContext, result: LookupResult) -> MissCause:
+    def _why_not_further(
+        self, context: RequestContext, result: LookupResult, prompt: SeenPrompt
+    ) -> MissCause:
         """Returns why a hit is not longer.
 
         Undoes the filters of ``result`` from the last to the first, until the hit would be longer.
@@ -135,13 +151,13 @@ class MissExplainer:
             if not all(map(np.array_equal, more, fewer)) and search(more).end_tokens > end:
                 return cause
         if search([np.ones_like(mask) for mask in visible]).end_tokens > end:
-            return self._why_missing(context, result)
+            return self._why_missing(context, result) or self._why_unknown(context, result, prompt)
         _, cause = self._options.load_limit(self._rules, request, context.local_tokens)
         is_full = cause is MissCause.GPU_HIT and end > context.local_tokens
         return MissCause.FULL_HIT if is_full else cause
 
-    def _why_missing(self, context: RequestContext, result: LookupResult) -> MissCause:
-        """Returns why the pool lacks the block after a hit, as far as the history knows."""
+    def _why_missing(self, context: RequestContext, result: LookupResult) -> MissCause | None:
+        """Returns why the pool lacks the block after a hit, if the history knows that block."""
         capacity_misses, end, limit = self._capacity_misses, result.end_tokens, result.limit_tokens
         resumable, seen = capacity_misses.known_tokens(context, context.epoch, end, limit)
         if resumable > end:
@@ -156,6 +172,13 @@ class MissExplainer:
                 return MissCause.RESET
         if seen > end or (isinstance(result.whole, GroupsHit) and result.whole.shared_tokens > end):
             return MissCause.NO_CHECKPOINT
+        return None
+
+    def _why_unknown(
+        self, context: RequestContext, result: LookupResult, prompt: SeenPrompt
+    ) -> MissCause:
+        """Returns why the pool lacks a block that the history lacks, too."""
+        capacity_misses, end, limit = self._capacity_misses, result.end_tokens, result.limit_tokens
         # The history learns of a request only when it and its stores have ended.
         next_tokens = min(limit, end + max(group.block_tokens for group in self._rules.groups))
         index = next_tokens // self._rules.hash_tokens - 1
@@ -167,9 +190,14 @@ class MissExplainer:
         ]
         if any(one.is_admitted or one.state is RequestState.STORING for one in sharers):
             return MissCause.NOT_STORED_YET
-        is_new = capacity_misses.sees_all() and not any(
-            one.source.num_preemptions for one in sharers
-        )
+        if prompt.parting is not None:
+            return MissCause.PREFIX_CHANGED
+        if capacity_misses.lacks_disk:
+            return MissCause.DISK_UNAVAILABLE
+        is_first = not any(one.source.num_preemptions for one in sharers)
+        if is_first and end and 0 < prompt.continued_tokens <= next_tokens:
+            return MissCause.NEW_TURN
+        is_new = capacity_misses.sees_all() and is_first
         return MissCause.NEVER_STORED if is_new else MissCause.NOT_IN_POOL
 
     # ------------------------------------------------------------ what becomes of a hit
