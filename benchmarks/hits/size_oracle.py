@@ -27,7 +27,8 @@ from benchmarks.hits.families import FAMILIES, Plan, plan
 from benchmarks.hits.random_traffic import Bounds, draw
 from benchmarks.hits.result_files import replace_text
 from benchmarks.hits.traffic import Query
-from umbp.connector.reporting.metric_table import CAPACITY_SHARE_MAX, CAUSES, FULL_SHARE, prefilled
+from umbp.connector.reporting.metric_table import CAUSES, prefilled
+from umbp.connector.reporting.size_verdict import CAPACITY_SHARE_MAX, FULL_SHARE
 
 if TYPE_CHECKING:
     from benchmarks.hits.engine import Hashes

@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 # Input of `promtool test rules`: each alert fires when it should, and a healthy engine fires none.
-rule_files: [../../deploy/alerts.yml]
+# prometheus_rig.alert_cases adds the file of the rules, and the annotations of each alert.
 evaluation_interval: 10s
 
 tests:
@@ -39,8 +39,6 @@ tests:
         alertname: UmbpDiskDamaged
         exp_alerts:
           - exp_labels: {severity: ticket}
-            exp_annotations:
-              summary: The disk has damaged blocks. umbp has removed them, so answers are correct.
       - {eval_time: 30m, alertname: UmbpDiskDamaged, exp_alerts: []}
 
   - name: one transfer hangs
@@ -52,7 +50,6 @@ tests:
         alertname: UmbpTransferStalled
         exp_alerts:
           - exp_labels: {severity: page, reason: deadline}
-            exp_annotations: {summary: "A copy of KV hangs, and may pin GPU blocks."}
       - {eval_time: 20m, alertname: UmbpTransferStalled, exp_alerts: []}
 
   - name: the server is silent, and the metrics have the names that Ray gives them
@@ -65,8 +62,6 @@ tests:
         alertname: UmbpServerSilent
         exp_alerts:
           - exp_labels: {severity: ticket, fault: failed}
-            exp_annotations:
-              summary: Lookups fail. The pool's server, the master or another host of the engine does not answer.
 
   - name: loads fail for three minutes on one engine, and keep failing on another; a third is idle
     interval: 1m
@@ -83,7 +78,6 @@ tests:
         alertname: UmbpLoadsFail
         exp_alerts:
           - exp_labels: {severity: ticket, instance: b, kind: load}
-            exp_annotations: {summary: "Lookups find KV, but its loads keep failing."}
 
   - name: lookups expire
     interval: 1m
@@ -95,7 +89,6 @@ tests:
         alertname: UmbpLookupsExpire
         exp_alerts:
           - exp_labels: {severity: ticket, result: expired}
-            exp_annotations: {summary: The pool answers too slowly.}
 
   - name: requests wait for stores, and others for room
     interval: 1m
@@ -108,8 +101,6 @@ tests:
         alertname: UmbpQueueHeldUp
         exp_alerts:
           - exp_labels: {severity: ticket, wait: store}
-            exp_annotations:
-              summary: Requests keep waiting for umbp, and not for GPU memory.
 
   - name: the disk of one rank stalls, and only one scrape sees it
     interval: 15s
@@ -122,7 +113,6 @@ tests:
         alertname: UmbpDiskFault
         exp_alerts:
           - exp_labels: {severity: ticket, rank: "1", state: stalled}
-            exp_annotations: {summary: The disk has a fault. Host memory still works.}
       - {eval_time: 50s, alertname: UmbpDiskFault, exp_alerts: []}
 
   - name: one engine waits for a rolling update, and one for ever
@@ -137,8 +127,6 @@ tests:
         alertname: UmbpDiskUnused
         exp_alerts:
           - exp_labels: {severity: ticket, instance: b, state: held}
-            exp_annotations:
-              summary: The engine has waited for its disk for longer than a rolling update takes.
 
   - name: engine 1 takes over the report on a shared disk, which fills; then the server is gone
     interval: 1m
@@ -156,15 +144,12 @@ tests:
         alertname: UmbpDiskFault
         exp_alerts:
           - exp_labels: {severity: ticket, engine: "1", state: full}
-            exp_annotations: {summary: The disk has a fault. Host memory still works.}
       - {eval_time: 55m, alertname: UmbpDiskFault, exp_alerts: []}
       - {eval_time: 55m, alertname: UmbpDiskUnused, exp_alerts: []}
       - eval_time: 35m
         alertname: UmbpServerSilent
         exp_alerts:
           - exp_labels: {severity: ticket, engine: "1", fault: failed}
-            exp_annotations:
-              summary: Lookups fail. The pool's server, the master or another host of the engine does not answer.
 
   - name: umbp has a bug
     interval: 1m
@@ -175,5 +160,3 @@ tests:
         alertname: UmbpBug
         exp_alerts:
           - exp_labels: {severity: ticket, fault: event_refused}
-            exp_annotations:
-              summary: umbp, a backend or vLLM broke a rule. Please report it.

@@ -29,7 +29,7 @@ from umbp.connector.reporting.stats import DURATIONS, report
 
 LABELS: dict[int, list[object]] = {0: ["a-model", "0"]}
 PAUSE_S = 0.2
-BLIND_SPOTS = {prefilled("unknown"), "disk_has_unseen_misses"}
+BLIND_SPOTS = {prefilled("unknown")}
 
 pytestmark = [pytest.mark.slow, needs_prometheus]
 

@@ -18,6 +18,7 @@ from typing import Any, Final
 import pytest
 import yaml
 from manifests import changed, with_disk
+from prometheus_rig import alert_cases
 from typer.main import get_command
 
 from umbp.backends.mori.server.address import parse_address
@@ -285,8 +286,9 @@ def test_alerts_are_valid() -> None:
     run_tool("promtool", "check", "rules", DEPLOY / "alerts.yml")
 
 
-def test_alerts_fire_when_they_should() -> None:
-    run_tool("promtool", "test", "rules", ALERT_TESTS)
+def test_alerts_fire_when_they_should(tmp_path: Path) -> None:
+    (tmp_path / "cases.yml").write_text(alert_cases())
+    run_tool("promtool", "test", "rules", tmp_path / "cases.yml")
 
 
 def test_every_alert_is_tested_and_explained() -> None:

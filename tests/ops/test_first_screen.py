@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """What the dashboard's first screen and the alerts show for given series with Ray's names."""
 
-import json
-import math
 import re
 import subprocess
 from pathlib import Path
@@ -10,19 +8,20 @@ from pathlib import Path
 import pytest
 import yaml
 from prometheus_rig import (
-    ALERTS,
     FIRST_SCREEN,
     FOLDED,
     PROGRAM,
-    ROOT,
+    alert_cases,
     expanded,
     needs_prometheus,
     words_of,
 )
 
-from benchmarks.hits.size_oracle import Judged
+from umbp.connector.reporting.metric_table import CAUSES
+from umbp.connector.reporting.size_verdict import SizeVerdict, verdict_of
 
 PREFIX = "ray_vllm_"
+SMALL, ENOUGH = SizeVerdict.TOO_SMALL, SizeVerdict.LARGE_ENOUGH
 
 pytestmark = [pytest.mark.slow, needs_prometheus]
 
@@ -81,83 +80,7 @@ SHARES = {
     ),
     "no requests": (dict.fromkeys(USUAL, 0), shares(None, None, None, None)),
 }
-REUSE = {returned("found"): 900}
-FULL = POOL | REUSE | {EVICTED: 600}
-BLIND = {"umbp_disk_has_unseen_misses": 1}
-UNKNOWN = "Unknown: run umbp size --config"
-WRITES = "Disk falls behind: see disk_write_bytes_per_s"
-MISSES = BOTH | REUSE | prefill(20, 80) | {restored("disk"): 20}
-SPENT, BUDGET = {disk("budget_spent"): 1}, "Write budget spent: set disk_write_bytes_per_s"
-WAS_SLOW = {disk("slow"): 1}
-
-
-def mori(backend, stored):
-    return {
-        f'umbp_pool_capacity_bytes{{backend="{backend}"}}': 8000,
-        f'umbp_transferred_bytes_total{{backend="{backend}",kind="store"}}': stored,
-    } | REUSE
-
-
-SIZES = {
-    "few misses": (FULL | prefill(4, 96), "Large enough", 0.04),
-    "misses behind a system prompt": (FULL | prefill(20, 80), "Too small", 0.2),
-    "slow reads": (MISSES | {LEFT_ON_DISK: 20, DISK_EVICTED: 9}, "Disk reads too slowly", 0.2),
-    "a few slow reads": (MISSES | {LEFT_ON_DISK: 2, DISK_EVICTED: 9}, "Too small", 0.2),
-    "skipped writes": (MISSES | {UNWRITTEN: 9}, WRITES, 0.2),
-    "a spent budget": (MISSES | SPENT | {UNWRITTEN: 9}, BUDGET, 0.2),
-    "a spent budget that costs little": (MISSES | SPENT | prefill(4, 96), "Large enough", 0.04),
-    "skipped writes that cost little": (
-        MISSES | prefill(4, 96) | {UNWRITTEN: 9},
-        "Large enough",
-        0.04,
-    ),
-    "skipped writes of a full disk": (
-        MISSES | WAS_SLOW | {UNWRITTEN: 40, DISK_EVICTED: 60},
-        WRITES,
-        0.2,
-    ),
-    "too few skipped writes to explain the misses": (
-        MISSES | WAS_SLOW | {UNWRITTEN: 10, DISK_EVICTED: 90},
-        "Too small",
-        0.2,
-    ),
-    "a disk that evicts before host memory": (
-        MISSES | {UNWRITTEN: 90, DISK_EVICTED: 90},
-        "Too small",
-        0.2,
-    ),
-    "misses of a disk with room": (MISSES, UNKNOWN, 0.2),
-    "a pool that is shorter than one prompt": (
-        FULL | prefill(20, 80) | {EVICTED: 0, "umbp_pool_used_bytes": 79},
-        "Too small",
-        0.2,
-    ),
-    "misses of a pool with room": (FULL | prefill(20, 80) | {EVICTED: 0}, UNKNOWN, 0.2),
-    "failed lookups": (FULL | prefill(1, 79, 20), UNKNOWN, None),
-    "failed lookups and misses": (FULL | prefill(20, 60, 20), "Too small", None),
-    "a broken disk": (FULL | prefill(20, 80) | {disk("failing"): 1}, UNKNOWN, 0.2),
-    "a damaged disk": (
-        FULL | prefill(20, 80) | {"umbp_disk_damaged_objects_total": 1},
-        UNKNOWN,
-        0.2,
-    ),
-    "a restart": (FULL | prefill(0, 100) | BLIND, UNKNOWN, None),
-    "misses after a restart": (FULL | prefill(20, 80) | BLIND, "Too small", None),
-    "standalone": (mori("standalone", 999) | prefill(0, 0, 100), UNKNOWN, None),
-    "distributed, with some misses": (mori("distributed", 999) | prefill(20, 0, 80), UNKNOWN, None),
-    "embedded, with few misses": (mori("embedded", 999) | prefill(4, 96), "Large enough", 0.04),
-    "embedded, with many": (mori("embedded", 999) | prefill(20, 80), "Too small", 0.2),
-    "embedded, with room": (mori("embedded", 9) | prefill(20, 80), UNKNOWN, 0.2),
-    "embedded of 0.13": (mori("embedded", 999) | prefill(0, 0, 100), UNKNOWN, None),
-    "the engine that reports the pool is not selected": (REUSE | prefill(0, 100), UNKNOWN, None),
-    "no reuse": (FULL | prefill(0, 100) | {returned("found"): 0}, "No prefix reuse", 0),
-    "reuse of KV from before a restart": (
-        FULL | prefill(0, 100) | {returned("found"): 0, restored("disk"): 900},
-        "Large enough",
-        0,
-    ),
-    "no requests": (POOL | prefill(0, 0) | {"umbp_lookups_started_total": 0}, None, None),
-}
+SPENT = {disk("budget_spent"): 1}
 STATES = [
     ("lookups", "OK", {'umbp_lookups_total{result="miss"}': 9, "umbp_lookup_breaker_open": 0}),
     ("lookups", "Too slow", {'umbp_lookups_total{result="expired"}': 1}),
@@ -282,42 +205,45 @@ def test_the_tier_that_keeps_kv_longest_counts(check, series, stay, in_use):
     check("Pool in use", series, {"pool": 0.25, "disk": in_use})
 
 
-@pytest.mark.parametrize("case", SIZES)
-def test_the_verdict_on_the_size_needs_evidence(check, case):
-    series, size, share = SIZES[case]
-    check("Capacity misses", series, {"size": size, "of prefill tokens": share})
-
-
-def test_the_oracle_has_judged_the_panel_s_verdict(check):
-    files = (ROOT / "benchmarks" / "results").glob("size_oracle*.json")
-    rows = [row for file in files for row in json.loads(file.read_text())]
-    judged = sorted((Judged(**row) for row in rows), key=lambda one: one.share)
-    assert len({one.seed for one in judged}) == 400
-    assert not any(one.is_wrong for one in judged)
-    saved = {
-        verdict: [100 * one.saved for one in judged if one.verdict == verdict]
-        for verdict in ("Large enough", "Too small")
+@pytest.mark.parametrize(
+    "engines",
+    [
+        *([{verdict: 5}] for verdict in SizeVerdict),
+        [{SMALL: 50}, {ENOUGH: 30}, {ENOUGH: 30}],
+        [{SMALL: 50}, {ENOUGH: 20}, {SizeVerdict.UNKNOWN: 40}, {}],
+        [{}],
+    ],
+)
+def test_the_panel_shows_the_verdict_that_umbp_status_shows(check, engines):
+    series = {
+        f'umbp_size_verdict{{verdict="{verdict.label}",engine="{at}"}}': weights.get(verdict, 0)
+        for at, weights in enumerate(engines)
+        for verdict in SizeVerdict
     }
-    page = (ROOT / "docs" / "metrics.md").read_text()
-    assert f"saved at most {math.ceil(max(saved['Large enough']))} % of the prefill" in page
-    assert f"and at least {math.floor(min(saved['Too small']))} % where" in page
-    at = next(at for at, one in enumerate(judged) if one.verdict == "Too small")
-    for one in (judged[0], *judged[at - 2 : at + 2], judged[-1]):
-        series = FULL | prefill(one.capacity, one.other, one.unknown)
-        size = UNKNOWN if one.verdict == "Unknown" else one.verdict
-        check("Capacity misses", series | {EVICTED: int(one.has_evicted)}, {"size": size})
+    verdict = verdict_of({one.gauge: sum(x.get(one, 0) for x in engines) for one in SizeVerdict})
+    check("Capacity misses", series, {"size": verdict and verdict.words})
 
 
-@pytest.mark.parametrize(("minutes", "size"), [(6, "Too small"), (50, "Too small"), (65, None)])
-def test_idle_minutes_make_no_pool_large_enough(check, minutes, size):
-    series = BOTH | REUSE | prefill(20, 80) | {DISK_EVICTED: 600}
-    check("Capacity misses", series, {"size": size}, minutes)
-    check("How long the pool keeps KV", series, {"on average": None}, minutes)
+@pytest.mark.parametrize(
+    ("counts", "capacity", "unknown"),
+    [((20, 80, 0), 0.2, None), ((1, 79, 20), 0.01, 0.2), ((0, 0, 0), None, None)],
+)
+def test_the_verdict_comes_with_the_shares_behind_it(check, counts, capacity, unknown):
+    causes = zip(CAUSES, counts, strict=True)
+    series = {f'umbp_recent_prefill_tokens{{cause="{cause}"}}': count for cause, count in causes}
+    check("Capacity misses", series, {"of prefill tokens": capacity, "of unknown cause": unknown})
 
 
-@pytest.mark.parametrize(("minutes", "size"), [(6, WRITES), (50, WRITES), (65, None)])
-def test_the_limit_on_writes_is_named_for_as_long_as_the_misses_count(check, minutes, size):
-    check("Capacity misses", MISSES | {UNWRITTEN: 9, disk("ok"): 1}, {"size": size}, minutes)
+def test_an_idle_pool_has_no_time_for_which_it_keeps_kv(check):
+    check("How long the pool keeps KV", BOTH | {DISK_EVICTED: 600}, {"on average": None}, 6)
+
+
+def test_the_time_saved_is_a_share_of_each_engine_s_time(check):
+    series = {f'umbp_restored_tokens_total{{engine="{at}"}}': 600 for at in (0, 1)}
+    series |= {
+        f'umbp_prefill_tokens_per_second{{engine="{at}"}}': x for at, x in ((0, 20), (1, 100))
+    }
+    check("Prefill time saved", series, {"{{instance}} {{ReplicaId}}": 0.3})
 
 
 @pytest.mark.parametrize(("unknown", "share"), [(1, 0), (99, None)])
@@ -357,6 +283,4 @@ def test_the_state_is_the_worst_of_all(check, part, state, series):
 
 @pytest.mark.xslow
 def test_alerts_also_fire_with_rays_names(tmp_path):
-    cases = Path(__file__).with_name("alerts_test.yml").read_text()
-    cases = cases.replace("../../deploy/alerts.yml", str(ALERTS))
-    promtool(tmp_path, re.sub(r"(ray_)?vllm[:_]", PREFIX, cases))
+    promtool(tmp_path, re.sub(r"(ray_)?vllm[:_]", PREFIX, alert_cases()))

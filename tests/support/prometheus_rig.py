@@ -40,6 +40,17 @@ def expanded(query, **variables):
     return re.sub(r"\$(\w+)", lambda found: values[found[1]], query)
 
 
+def alert_cases():
+    """Returns the input of ``promtool test rules`` for the alerts."""
+    text = (ROOT / "tests" / "ops" / "alerts_test.yml").read_text()
+    cases = yaml.load(text, yaml.BaseLoader)  # Other loaders take the values 0x60 for a number.
+    annotations = {rule["alert"]: rule["annotations"] for rule in RULES}
+    for case in (one for test in cases["tests"] for one in test["alert_rule_test"]):
+        for alert in case["exp_alerts"]:
+            alert["exp_annotations"] = dict(annotations[case["alertname"]])
+    return yaml.safe_dump(cases | {"rule_files": [str(ALERTS)]})
+
+
 def words_of(panel):
     """Returns the texts that a panel shows in place of values."""
     mappings = panel["fieldConfig"]["defaults"].get("mappings", ())

@@ -5,9 +5,10 @@ import re
 from pathlib import Path
 
 import pytest
+from alerts_yml import alerts_yml
 from dashboard_json import dashboard_json
 from metrics_page import metrics_page
-from prometheus_rig import DASHBOARD, FIRST_SCREEN, FOLDED, RULES, words_of
+from prometheus_rig import ALERTS, DASHBOARD, FIRST_SCREEN, FOLDED, RULES, words_of
 
 from umbp.backends.disk_state import DiskState
 from umbp.connector.reporting.metric_table import METRICS
@@ -20,7 +21,7 @@ each_panel = pytest.mark.parametrize("panel", PANELS, ids=lambda panel: panel["t
 # A name has three spellings: docs/metrics.md.
 NAME = r'__name__=~"\(ray_\)\?vllm\[:_\](\w+)"'
 SERIES = {name.removeprefix("vllm:"): metric for metric in METRICS for name in metric.series}
-COMMON_LABELS = {"model_name", "engine", "le", "instance", "ReplicaId"}
+COMMON_LABELS = {"model_name", "engine", "le", "instance", "ReplicaId", "WorkerId"}
 
 
 def selectors(query):
@@ -49,6 +50,12 @@ def test_the_page_has_a_row_for_each_metric() -> None:
 def test_the_dashboard_is_up_to_date():
     assert (ROOT / "dashboards" / "umbp.json").read_text(encoding="utf-8") == dashboard_json(), (
         "run: python tools/dashboard_json.py dashboards/umbp.json"
+    )
+
+
+def test_the_alerts_are_up_to_date():
+    assert ALERTS.read_text(encoding="utf-8") == alerts_yml(), (
+        "run: python tools/alerts_yml.py deploy/alerts.yml"
     )
 
 
@@ -99,7 +106,9 @@ def test_every_metric_is_on_the_dashboard_with_all_values_of_its_labels():
             for name, matchers, _ in found
         )
     }
-    assert not missing
+    # The verdict includes the first. Prometheus has a history in place of the others.
+    unshown = ("disk_has_unseen_misses", "recent_prompt_tokens", "fault_timestamp_seconds")
+    assert missing == {f"vllm:umbp_{name}" for name in unshown}
 
 
 def test_the_first_screen_asks_three_questions():
@@ -142,7 +151,7 @@ def test_the_manual_and_the_dashboard_know_each_state_of_a_disk():
     states = {one.value for one in DiskState} - {"ok"}
     assert states <= set(re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE))
     first_screen = " ".join(one["expr"] for panel in FIRST_SCREEN for one in panel["targets"])
-    assert states <= set("|".join(re.findall(r'state=~"([^"]*)"', first_screen)).split("|"))
+    assert states <= set("|".join(re.findall(r'state=~?"([^"]*)"', first_screen)).split("|"))
 
 
 def unit_of(query):
@@ -170,7 +179,7 @@ def test_an_axis_has_one_unit(panel):
     unit = panel["fieldConfig"]["defaults"]["unit"]
     queries = [one["expr"] for one in panel["targets"]]
     if unit == "percentunit":
-        assert all(" / " in one for one in queries)
+        assert all(" / " in one or "size_verdict" in one for one in queries)
     elif panel["type"] == "timeseries":
         assert {unit_of(one) for one in queries} == {unit}
 

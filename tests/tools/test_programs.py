@@ -21,6 +21,7 @@ STARTS = {
     "docs": [
         *(f"tools/{one}_page.py {{folder}}/page.md" for one in ("options", "metrics", "patches")),
         "tools/dashboard_json.py {folder}/umbp.json",
+        "tools/alerts_yml.py {folder}/alerts.yml",
     ],
     "faults": ["tests/faults/run_faults.py --help"],
     "gpu": ["tools/gpu_report.py --help"],  # test_gpu_report_on_cpu.py runs it to its end.

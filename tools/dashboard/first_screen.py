@@ -8,11 +8,21 @@ from typing import Final
 
 from dashboard.grafana import Panel, Rows
 from dashboard.pool_size import VERDICTS, capacity_misses
-from dashboard.queries import STEP, by_replica, in_use, of_replica, rate, series, vllm_rate
-from umbp.connector.reporting.metric_table import CAPACITY_SHARE_MAX
+from dashboard.queries import (
+    STEP,
+    by_replica,
+    fault_condition,
+    in_use,
+    of_replica,
+    rate,
+    series,
+    vllm_rate,
+)
+from umbp.connector.reporting.faults import LATELY_S, Fault
+from umbp.connector.reporting.size_verdict import CAPACITY_SHARE_MAX
 
 _DAY_S: Final = 24 * 3600
-_LATELY: Final = "5m"
+_LATELY: Final = f"{LATELY_S // 60}m"
 _NO_REQUESTS: Final = "No requests"
 _NO_POOL: Final = "No selected engine reports a pool"
 _COLORS: Final = {"GPU": "blue", "pool": "green", "disk": "purple", "computed": "orange"}
@@ -118,22 +128,12 @@ def _state(conditions: dict[str, str]) -> str:
 
 
 def _states() -> dict[str, str]:
-    def rose(name: str, *labels: str) -> str:
-        return f"{rate(name, *labels, window=_LATELY)} > 0"
-
-    def fail(kind: str, share: float) -> str:
-        failed, ended = (
-            f"sum without (outcome) ({rate('transfers_total', *labels, window=_LATELY)})"
-            for labels in ([f'kind="{kind}"', 'outcome="failed"'], [f'kind="{kind}"'])
-        )
-        return f"{failed} / {ended} > {share}"
-
-    def disk(states: str) -> str:
-        return series("disk_state", f'state=~"{states}"') + " > 0"
+    def has(fault: Fault) -> str:
+        return fault_condition(fault.rule, _LATELY)
 
     runs = series("epoch")  # Ray keeps the counters of a replica that has ended.
     has_disk = series("restored_tokens_total", 'source="disk"')
-    is_silent = rose("lookup_faults_total", 'fault="failed"')
+    is_silent = has(Fault.SERVER_SILENT)
     unread, prefill = (
         f"sum({rate(name, window=_LATELY)})"
         for name in ("disk_skipped_tokens_total", "prefill_tokens_total")
@@ -142,22 +142,22 @@ def _states() -> dict[str, str]:
     slow = series("disk_state", 'state=~"slow"')
     lookups = {
         "Pool does not respond": f"{is_silent} or {series('lookup_breaker_open')} > 0",
-        "Too slow": rose("lookups_total", 'result="expired"'),
+        "Too slow": has(Fault.LOOKUPS_EXPIRE),
         "OK": runs,
     }
     transfers = {
-        "Stalled": rose("stalls_total"),
-        "Loads fail": fail("load", 0.04),  # As in the alert UmbpLoadsFail.
-        "Most stores fail": fail("store", 0.5),
+        "Stalled": has(Fault.TRANSFER_STALLED),
+        "Loads fail": has(Fault.LOADS_FAIL),
+        "Most stores fail": has(Fault.STORES_FAIL),
         "OK": runs,
     }
     disks = {
-        "Fault": disk("stalled|failing|read_only|full|off"),
-        "Damaged": rose("disk_damaged_objects_total"),
-        "Not in use": disk("held|opening"),
-        "Write budget spent": disk("budget_spent"),
+        "Fault": has(Fault.DISK_FAULT),
+        "Damaged": has(Fault.DISK_DAMAGED),
+        "Not in use": has(Fault.DISK_UNUSED),
+        "Write budget spent": has(Fault.DISK_BUDGET_SPENT),
         "Slow": f"max_over_time({slow}[{_LATELY}]) > 0 or {reads_slowly}",
-        "OK": disk("ok"),
+        "OK": series("disk_state", 'state="ok"') + " > 0",
         "Not reported": f"{series('disk_state')} or ({has_disk} and on () {runs})",
         "No disk": runs,
     }
@@ -165,7 +165,7 @@ def _states() -> dict[str, str]:
         "lookups": _state(lookups),
         "loads and stores": _state(transfers),
         "disk": _state(disks),
-        "internal checks": _state({"Report a bug": rose("faults_total"), "OK": runs}),
+        "internal checks": _state({"Report a bug": has(Fault.BUG), "OK": runs}),
     }
 
 
@@ -229,13 +229,11 @@ FIRST_SCREEN: Final[Rows] = {
         Panel(
             "Capacity misses",
             "percentunit",
-            "The share of prefill tokens in the selected time that a larger pool would have "
-            f"restored. Above {100 * CAPACITY_SHARE_MAX:.0f} %, the verdict names the cause. If "
-            'it is "Too small", enlarge the disk, or the pool if you have no disk. `umbp size` '
-            "says by how much, and which limit on writes a disk needs. Give it the engine's "
-            "options as `--config`, so that it sizes your backend. umbp cannot tell with "
-            "`standalone` and `distributed`, after faults, and for up to a day after a restart "
-            "with a full disk. With `shared`, select all instances and engines.",
+            "The share of prefill tokens that a larger pool would have restored, in each engine's "
+            f"last hour of traffic. Above {100 * CAPACITY_SHARE_MAX:.0f} %, the verdict names the "
+            "cause. The engines make it, so the selected time does not change it, and it is "
+            "missing for an umbp before 0.15. `umbp status` shows the same verdict with the next "
+            'step. "Prefill by cause" in the row "Pool" shows earlier times.',
             capacity_misses(),
             _NO_REQUESTS,
             width=6,

@@ -35,6 +35,13 @@ def _if_reported(gauge: str, queries: dict[str, str]) -> dict[str, str]:
     return {legend: f"{query} and {reports}" for legend, query in queries.items()}
 
 
+def _time_saved() -> str:
+    engine = "model_name", "engine", "WorkerId"
+    restored = by_replica(rate("restored_tokens_total"), *engine)
+    speed = by_replica(series("prefill_tokens_per_second"), *engine)
+    return f"{by_replica(f'{restored} / ({speed} > 0)')} / {by_replica(f'{speed} > bool 0')}"
+
+
 def _quantiles(name: str) -> dict[str, str]:
     buckets = by_replica(rate(f"{name}_seconds_bucket"), "le")
     return {
@@ -149,6 +156,14 @@ _TRANSFERS: Final = (
         | _rate("after a failed load or a reset", "stores_declined_total", 'reason="barred"'),
     ),
     Panel(
+        "Prefill time saved",
+        "percentunit",
+        "How long the restored tokens would have taken at each engine's highest prefill speed, as "
+        "a share of the time that has passed.",
+        {of_replica(): _time_saved()},
+        width=24,
+    ),
+    Panel(
         "Tokens restored and stored",
         "count:tokens/s",
         "If umbp stores much and restores little, there is little prefix reuse, or the pool is "
@@ -185,6 +200,16 @@ _TRANSFERS: Final = (
 )
 
 _POOL: Final = (
+    Panel(
+        "Prefill by cause",
+        "count:tokens/s",
+        "A larger pool would have restored the capacity misses. The cause is unknown after a "
+        "failed lookup or load, and with `standalone` and `distributed`.",
+        _rate("capacity misses", "prefill_tokens_total", 'cause="capacity"')
+        | _rate("new text", "prefill_tokens_total", 'cause="other"')
+        | _rate("unknown", "prefill_tokens_total", 'cause="unknown"'),
+        width=24,
+    ),
     Panel(
         "Size of the pool",
         "bytes",

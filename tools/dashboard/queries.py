@@ -1,7 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
 """Builds PromQL that follows the dashboard's variables, and finds each spelling of a name."""
 
+from collections.abc import Callable
 from typing import Final
+
+from umbp.connector.reporting.faults import Rule, Series
 
 STEP: Final = "$__rate_interval"
 
@@ -36,6 +39,21 @@ def in_use(tier: str) -> str:
     """Returns the used share of the pools or the disks that report both numbers."""
     used, capacity = (series(f"{tier}_{name}_bytes") for name in ("used", "capacity"))
     return f"sum({used} and {capacity}) / (sum({capacity} and {used}) > 0)"
+
+
+def fault_condition(rule: Rule, window: str, select: Callable[..., str] = series) -> str:
+    """Returns a query that finds the engines with a fault. ``select`` works like ``series``."""
+
+    def total(one: Series) -> str:
+        labels = (f'{name}={"~" * ("|" in value)}"{value}"' for name, value in one.labels.items())
+        selector = select(one.name, *labels)
+        return f"increase({selector}[{window}])" if one.is_counter else selector
+
+    if rule.among is None:
+        return f"{total(rule.series)} > 0"
+    own = ", ".join(name for name in rule.series.labels if name not in rule.among.labels)
+    part, whole = (f"sum without ({own}) ({total(one)})" for one in (rule.series, rule.among))
+    return f"{part} / {whole} > {rule.share}"
 
 
 def by_replica(query: str, *labels: str) -> str:

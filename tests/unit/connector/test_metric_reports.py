@@ -84,7 +84,8 @@ def test_every_counter_of_the_scheduler_side_is_a_metric() -> None:
 def test_units_and_suffixes_follow_prometheus() -> None:
     for metric in METRICS:
         assert metric.name.endswith("_total") == (metric.kind is Kind.COUNTER), metric.name
-        assert metric.name.endswith("_seconds") == (metric.kind is Kind.HISTOGRAM), metric.name
+        is_duration = metric.name.endswith("_seconds") and "timestamp" not in metric.name
+        assert is_duration == (metric.kind is Kind.HISTOGRAM), metric.name
         assert metric.help.endswith("."), metric.name
         for values in metric.samples.values():
             assert len(values) == len(metric.labels), metric.name

@@ -17,6 +17,8 @@ from typing import Final
 import attrs
 
 from umbp.backends.disk_state import DiskState
+from umbp.connector.reporting.faults import Fault, Series
+from umbp.connector.reporting.size_verdict import SizeVerdict
 from umbp.fsm import LeaseKind, RequestState, Wait
 
 PREFIX: Final = "vllm:umbp_"
@@ -44,14 +46,15 @@ PAUSES_S: Final = {"seconds": 60, "minutes": 600, "tens_of_minutes": 3600, "hour
 
 CAUSES: Final = ("capacity", "other", "unknown")
 
-CAPACITY_SHARE_MAX: Final = 0.05
-"""The share of the prefill with the cause ``capacity`` above which a pool is too small."""
+SOURCES: Final = ("gpu", "pool", "disk", "other_connector", "prefill")
+"""Where the KV of a prompt token can come from."""
 
-FULL_SHARE: Final = 0.5
-"""The used share of a pool from which it counts as full.
+PREFILL_SPEED: Final = "prefill_tokens_per_s"
 
-A pool that holds only a part of one prompt evicts nothing, but is at least this full.
-"""
+
+def recent(name: str) -> str:
+    """Returns the name of the reported value with the recent tokens of a source or a cause."""
+    return f"recent_{name}"
 
 
 def prefilled(cause: str) -> str:
@@ -78,6 +81,7 @@ class Metric:
     The label ``source`` says where the backend keeps KV. Only gauges have the label ``rank``.
     Some pools cannot count what a counter counts, so it must not show 0 for them. Such a counter
     ``begins_with`` the first report of the gauge of that name, or with its own first rise.
+    Of a gauge that is not ``summed``, the largest value counts if several connectors report it.
     """
 
     name: str
@@ -88,6 +92,7 @@ class Metric:
     has_source: bool
     has_rank: bool
     begins_with: str = ""
+    summed: bool = True
 
     @property
     def own_labels(self) -> tuple[str, ...]:
@@ -114,12 +119,15 @@ def _metric(  # noqa: PLR0913 - one for each column of the table
     has_source: bool = False,
     has_rank: bool = False,
     begins_with: str = "",
+    summed: bool = True,
 ) -> Metric:
     """Declares a metric. ``labels`` has one or more names, with spaces between them."""
     named = {samples: ""} if isinstance(samples, str) else samples
     split = {raw: tuple(values.split()) for raw, values in named.items()}
     own_labels = tuple(labels.split())
-    return Metric(PREFIX + name, kind, help, split, own_labels, has_source, has_rank, begins_with)
+    return Metric(
+        PREFIX + name, kind, help, split, own_labels, has_source, has_rank, begins_with, summed
+    )
 
 
 _counter = functools.partial(_metric, Kind.COUNTER)
@@ -459,6 +467,43 @@ METRICS: Final = (
         labels="state",
         has_rank=True,
     ),
+    _gauge(
+        "recent_prompt_tokens",
+        {recent(source): source for source in SOURCES},
+        "Prompt tokens of the engine's last hour of traffic, by where their KV came from. Minutes "
+        "without a request do not count.",
+        labels="source",
+    ),
+    _gauge(
+        "recent_prefill_tokens",
+        {recent(cause): cause for cause in CAUSES},
+        "Prefill tokens of the last hour of traffic, by the causes of `prefill_tokens_total`. Here "
+        "`unknown` also replaces `other` while another engine holds the disk, or while "
+        "`disk_has_unseen_misses` is 1.",
+        labels="cause",
+    ),
+    _gauge(
+        "size_verdict",
+        {verdict.gauge: verdict.label for verdict in SizeVerdict},
+        "Above 0 for the engine's verdict on its pool's size, from the last hour of traffic. The "
+        "value weighs the evidence. For several engines, the verdict with the largest sum holds.",
+        labels="verdict",
+    ),
+    _gauge(
+        "prefill_tokens_per_second",
+        PREFILL_SPEED,
+        "The highest speed that the engine has reached over a few steps. Restored tokens divided "
+        "by it estimate the time saved.",
+        summed=False,
+    ),
+    _gauge(
+        "fault_timestamp_seconds",
+        {fault.gauge: fault.rule.name for fault in Fault},
+        "When the engine last saw a fault, for `umbp status`. It is 0 for a fault that it has "
+        "never seen, and for a state that has ended.",
+        labels="fault",
+        summed=False,
+    ),
     _histogram(
         "lookup_seconds", "lookup", "Time from a lookup until the scheduler takes its result."
     ),
@@ -482,6 +527,17 @@ def samples_of(kind: Kind) -> Iterator[tuple[str, Metric, tuple[str, ...]]]:
         if metric.kind is kind:
             for raw, values in metric.samples.items():
                 yield raw, metric, values
+
+
+def reported_as(series: Series) -> tuple[str, ...]:
+    """Returns the names of the reported values whose sum the series are."""
+    (metric,) = (one for one in METRICS if one.name == PREFIX + series.name)
+    wanted = {metric.labels.index(name): one.split("|") for name, one in series.labels.items()}
+    return tuple(
+        raw
+        for raw, values in metric.samples.items()
+        if all(values[at] in choices for at, choices in wanted.items())
+    )
 
 
 DISK_TOKENS: Final = "tokens_from_disk"

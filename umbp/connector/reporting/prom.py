@@ -107,7 +107,8 @@ class _Registered:
                 if told:
                     ranked = (str(rank),) if metric.has_rank else ()
                     # A MultiConnector may have several connectors with the same backend.
-                    self._metrics[metric.name].labels(*labels, *ranked, *values).set(sum(told))
+                    value = sum(told) if metric.summed else max(told)
+                    self._metrics[metric.name].labels(*labels, *ranked, *values).set(value)
 
 
 def _register(metric: Metric, classes: Mapping[type[Any], type[Any]], labels: list[str]) -> Any:

@@ -5,6 +5,7 @@ In every step, vLLM asks the scheduler and all workers for a report, and joins t
 sends the result to its frontend with pickle and msgpack, so reports are plain dictionaries.
 """
 
+from collections.abc import Iterator
 from typing import Any, Final
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorStats
@@ -23,17 +24,20 @@ def report(  # noqa: PLR0913 - keyword-only
     counters: dict[str, int],
     gauges: dict[str, int],
     seconds: dict[str, list[float]],
+    pool: dict[str, int] | None = None,
 ) -> "UMBPStats":
     """Makes a metrics report. ``reporter`` is a unique name for the worker or the scheduler's side.
 
-    ``counters`` has the increases since this reporter's last report.
+    ``counters`` has the increases since this reporter's last report. ``pool`` has a worker's
+    counters and gauges of its whole pool. They are for the scheduler's side, and become no metrics.
     """
+    side = {"rank": rank, "values": gauges} | ({"pool": pool} if pool else {})
     return UMBPStats(
         {
             backend: {
                 "source": source,
                 "counters": counters,
-                "gauges": {reporter: {"rank": rank, "values": gauges}},
+                "gauges": {reporter: side},
                 "seconds": seconds,
             }
         }
@@ -67,6 +71,17 @@ class UMBPStats(KVConnectorStats):
                     summary[prefix + name] = value
         # Before 0.36, vLLM logs its line even if the summary is empty.
         return summary if summary or not self.data else {"lookups": 0}
+
+
+def pools_in(stats: KVConnectorStats, backend: str) -> Iterator[tuple[str, dict[str, int]]]:
+    """Yields each worker's name and ``pool``, also from the report of a ``MultiConnector``."""
+    if not isinstance(stats, UMBPStats):
+        for one in stats.data.values():
+            if isinstance(one, (UMBPStats, type(stats))):
+                yield from pools_in(one, backend)
+    elif backend in stats.data:
+        for reporter, side in stats.data[backend]["gauges"].items():
+            yield reporter, side.get("pool", {})
 
 
 def _joined(ours: dict[str, Any], theirs: dict[str, Any]) -> dict[str, Any]:
