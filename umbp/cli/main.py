@@ -28,6 +28,7 @@ from umbp.cli.listing import backends, options
 from umbp.cli.mori_setup import mori_setup
 from umbp.cli.serve import serve
 from umbp.cli.size import size
+from umbp.cli.status import status
 from umbp.cli.trace import trace
 from umbp.errors import UmbpError
 from umbp.utils.console import say
@@ -73,6 +74,7 @@ for command in (
     demo,
     doctor,
     check,
+    status,
     disk,
     size,
     explain,
