@@ -74,14 +74,17 @@ class Client:
         }
         body, answer = aiohttp.JsonPayload(request), ModelAnswer(len(prompt))
         asked_s = time.perf_counter()
-        async with self._request("POST", "/v1/completions", body) as response:
+        # A stream has no limit in all, and its comments prove nothing. The caller watches tokens.
+        limit = aiohttp.ClientTimeout(sock_connect=self._session.timeout.sock_connect)
+        async with self._request("POST", "/v1/completions", body, limit) as response:
             async for line in response.content:
                 if not line.startswith(b"data: {"):
                     continue
                 waited_s = time.perf_counter() - asked_s
                 event = json.loads(line.removeprefix(b"data: "))
                 if "error" in event:
-                    raise ServerError(f"a request failed: {_message(event)}")
+                    status = None if answer.tokens else _status(event)
+                    raise ServerError(f"a request failed: {_message(event)}", status)
                 for choice in event["choices"]:
                     answer.text += choice.get("text") or ""
                     answer.logprobs += (choice.get("logprobs") or {}).get("top_logprobs") or ()
@@ -91,6 +94,8 @@ class Client:
                         on_token()
                 if details := (event.get("usage") or {}).get("prompt_tokens_details"):
                     answer.cached_tokens = details.get("cached_tokens", 0)
+                if len(answer.tokens) > length:
+                    break
         if len(answer.tokens) != length:
             raise ServerError(f"an answer has {len(answer.tokens)} tokens, expected {length}")
         return answer
@@ -109,10 +114,19 @@ class Client:
 
     @asynccontextmanager
     async def _request(
-        self, method: str, path: str, body: aiohttp.Payload | None = None
+        self,
+        method: str,
+        path: str,
+        body: aiohttp.Payload | None = None,
+        limit: aiohttp.ClientTimeout | None = None,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         async with self._session.request(
-            method, self.url + path, data=body, headers=self.headers, allow_redirects=False
+            method,
+            self.url + path,
+            data=body,
+            headers=self.headers,
+            allow_redirects=False,
+            timeout=limit or self._session.timeout,
         ) as response:
             if response.status != 200:
                 raise ServerError(f"{path} answers {await _refusal(response)}", response.status)
@@ -135,6 +149,12 @@ async def _refusal(response: aiohttp.ClientResponse) -> str:
     return f"{response.status} ({said})"
 
 
+def _status(event: Mapping[str, Any]) -> int | None:
+    """Returns the status of HTTP in an error event. vLLM sends one if a stream has begun."""
+    code = event["error"].get("code") if isinstance(event["error"], dict) else None
+    return code if isinstance(code, int) else None
+
+
 def _message(error: object) -> str:
     """Returns the text inside one of the forms that errors have."""
     for name in ("error", "message", "detail"):
@@ -143,14 +163,14 @@ def _message(error: object) -> str:
     return str(error)
 
 
-def open_session(api_key: str = "", silence_s: float | None = None) -> aiohttp.ClientSession:
-    """Returns a session that gives up a request if the server is silent for ``silence_s``."""
+def open_session(api_key: str = "", call_s: float | None = None) -> aiohttp.ClientSession:
+    """Returns a session that gives up each request but a completion after ``call_s``."""
     return aiohttp.ClientSession(
         # The server closes idle connections after about one pause, which could lose a request.
         connector=aiohttp.TCPConnector(limit=0, force_close=True),
         headers={"Authorization": f"Bearer {api_key}"} if api_key else None,
         read_bufsize=_LINE_BYTES,
         timeout=aiohttp.ClientTimeout(
-            sock_connect=silence_s and min(silence_s, _CONNECT_S), sock_read=silence_s
+            total=call_s, sock_connect=call_s and min(call_s, _CONNECT_S)
         ),
     )

@@ -118,7 +118,9 @@ async def _check(
             operator.show(f"engine {label}: {text}" if are_several else text)
 
         to_rank = attrs.evolve(client, headers={"X-data-parallel-rank": str(rank)})
-        sender = Sender(to_rank if are_several else client, label, show).salted()
+        sender = Sender(
+            to_rank if are_several else client, label, show, settings.timeout_s
+        ).salted()
         try:
             hit = await shortest_hit(sender, server, writer)
             return await Engine(sender, server, writer, plan_for(hit)).check()

@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 
 import attrs
 
+from umbp.check.batch import Batch
 from umbp.check.client import Client, ModelAnswer, ServerError
 from umbp.check.server import ONE_SERVER, Counts, Undecided, read_counts
 
@@ -35,6 +36,7 @@ class Sender:
     _client: Client
     label: str
     _show: Callable[[str], None]
+    _timeout_s: float
 
     def adding(self, **fields: object) -> "Sender":
         """Returns a sender whose requests also carry these fields."""
@@ -53,15 +55,12 @@ class Sender:
         copies: int = 1,
     ) -> tuple[list[ModelAnswer], Counts]:
         """Returns answers of ``length`` tokens, and vLLM's counts for them."""
-        client = self._client
-        if copies > 1:
-            client = client.adding(n=copies, max_tokens=length, temperature=1)
-        slots, done = asyncio.Semaphore(at_once or len(prompts)), 0
+        client, done = self._client, 0
+        batch = Batch(client, at_once or len(prompts), self._timeout_s)
 
         async def ask(prompt: Sequence[int]) -> ModelAnswer:
             nonlocal done
-            async with slots:
-                answer = await client.ask(prompt, copies * length)
+            answer = await batch.ask(prompt, length, copies)
             if "logprobs" in client.fields and sum(map(bool, answer.logprobs)) != length:
                 raise ServerError("an answer lacks its log-probabilities")
             done += 1
@@ -70,7 +69,7 @@ class Sender:
 
         self._show(f"{what}: 0 of {len(prompts)}")
         before = await read_counts(client, self.label)
-        answers = await together(map(ask, prompts))
+        answers = await batch.watch(together(map(ask, prompts)))
         sent = copies * sum(map(len, prompts))
         for _ in range(_COUNTER_READS):
             counts = (await read_counts(client, self.label)).since(before, sent)

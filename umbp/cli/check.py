@@ -33,7 +33,10 @@ def check(
         typer.Option(min=1, metavar="N", help="Longest needle, in tokens. Default: the model's."),
     ] = None,
     timeout: Annotated[
-        int, typer.Option(min=1, metavar="SECONDS", help="Longest wait for a token.")
+        int,
+        typer.Option(
+            min=1, metavar="SECONDS", help="Longest time in which no request gets a token."
+        ),
     ] = 600,
     yes: Annotated[
         bool, typer.Option("--yes", "-y", help="Go on even if the server has other traffic.")

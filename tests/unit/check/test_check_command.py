@@ -11,13 +11,15 @@ import socket
 import subprocess
 import sys
 from collections import Counter
+from unittest import mock
 
+import attrs
 import pytest
 from aiohttp import web
 from cli_calls import usage_error
 from fake_vllm import FakeVllm
 
-from umbp.check import chats, sender, server, yardstick
+from umbp.check import batch, chats, sender, server, yardstick
 from umbp.cli.main import main
 
 pytestmark = pytest.mark.slow
@@ -30,6 +32,7 @@ BEFORE_EVICTION = 1 + 3 * 9 + 8
 @pytest.fixture(autouse=True)
 def _no_waits(monkeypatch):
     monkeypatch.setattr(server, "_WATCH_S", 0)
+    monkeypatch.setattr(batch, "_PAUSE_S", 0.05)
     monkeypatch.setattr(sender, "_COUNTER_PAUSE_S", 0)
     for module in (chats, yardstick):
         monkeypatch.setattr(module, "ANSWER_TOKENS", 4)
@@ -388,6 +391,101 @@ def test_a_failure_is_one_line_with_its_cause(capsys, path, reply, words):
     assert output == ""
     assert error.splitlines()[-1].startswith(f"umbp check: {url}: ")
     assert words in error.splitlines()[-1]
+
+
+def dripping(line):
+    async def reply(request):
+        await (response := web.StreamResponse()).prepare(request)
+        while True:
+            await response.write(line)
+            await asyncio.sleep(0.02)
+
+    return reply
+
+
+@pytest.mark.parametrize(
+    ("path", "reply", "words"),
+    [
+        ("/v1/completions", dripping(b": keep-alive\n\n"), "no answer in time"),
+        ("/v1/completions", dripping(b'data: {"choices": [{"text": ""}]}\n\n'), "no answer in"),
+        ("/v1/completions", dripping(b'data: {"choices": [{"token_ids": [1]}]}\n'), "has 2 tokens"),
+        ("/v1/completions", replying(status=503, text="faulted"), "503 (faulted)"),
+        ("/metrics", dripping(b"# a comment\n"), "no answer in time"),
+        ("/tokenize", dripping(b" "), "no answer in time"),
+    ],
+)
+def test_a_server_that_never_ends_an_answer_is_given_up(capsys, path, reply, words):
+    with FakeVllm(routes={path: reply}).running() as url:
+        assert main(["check", url, "--timeout=1"]) == 2
+    assert words in capsys.readouterr().err.splitlines()[-1]
+
+
+def limit_queue(fake, places, refusal):
+    """Lets a server hold ``places`` sequences. Returns the list of the refused requests' sizes."""
+    plain, running, refused = attrs.evolve(fake, routes={}), [], []
+
+    async def admit(request):
+        count = (await request.json()).get("n", 1)
+        if sum(running) + count > places:
+            refused.append(count)
+            return await refusal(request)
+        running.append(count)
+        await asyncio.sleep(0.001)
+        running.remove(count)
+        return await plain.handle(request)
+
+    fake.routes["/v1/completions"] = admit
+    return refused
+
+
+IN_STREAM = replying(text='data: {"error": {"message": "busy", "code": 503}}\n\n')
+
+
+@pytest.mark.parametrize(
+    ("places", "refusal", "fault", "verdict"),
+    [(3, IN_STREAM, 0, "right"), (3, IN_STREAM, 1, "wrong"), (1, replying(status=429), 0, "right")],
+)
+def test_a_limit_on_the_queue_changes_no_verdict(check, places, refusal, fault, verdict):
+    fake = FakeVllm(fault=lambda _: fault)
+    refused = limit_queue(fake, places, refusal)
+    assert check(fake)["verdict"] == verdict
+    assert 0 < len(refused) < len(fake.requests)
+
+
+def test_copies_of_a_prompt_that_exceed_the_queue_are_split(check):
+    """A small pool makes the check evict with many copies in each request."""
+    settings = {"cache": 4096, "pool": 6000}
+    refused = limit_queue(fake := FakeVllm(**settings), 5, IN_STREAM)
+    assert check(fake)["verdict"] == check(FakeVllm(**settings))["verdict"] == "right"
+    assert max(refused) > 5
+
+
+def test_a_request_may_wait_beyond_the_timeout_while_others_get_tokens():
+    async def run():
+        turn = asyncio.Lock()
+
+        async def ask(_prompt, _length, on_token):
+            async with turn:
+                await asyncio.sleep(0.05)
+                on_token()
+
+        requests = batch.Batch(mock.Mock(ask=ask), 30, timeout_s=1.0)
+        return await requests.watch(sender.together(requests.ask([1], 1, 1) for _ in range(30)))
+
+    assert len(asyncio.run(run())) == 30
+
+
+def test_a_server_that_allows_few_logprobs_is_undecided(check):
+    fake = FakeVllm()
+    plain = attrs.evolve(fake, routes={})
+
+    async def refuse(request):
+        if "logprobs" in await request.json():
+            return web.Response(status=400, text="Requested sample logprobs of 5")
+        return await plain.handle(request)
+
+    fake.routes["/v1/completions"] = refuse
+    assert "--max-logprobs" in check(fake)["next_step"]
 
 
 def test_a_port_without_a_server_is_one_line(capsys):
