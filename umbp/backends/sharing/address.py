@@ -6,6 +6,7 @@ NAME.R       the socket of the pool that rank R manages
 NAME.json    the server's ``PoolSettings``
 NAME.epoch   the epoch file that its engines follow; see ``epochs``, also for NAME.epoch.mount
 NAME.log     the log of a server that an engine has started
+NAME.manifest.json  the manifest of the engines at a default address
 """
 
 import hashlib

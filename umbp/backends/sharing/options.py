@@ -31,17 +31,17 @@ class SharedOptions:
 
     capacity_bytes: int | None = option(
         None,
-        help="The size of the pool that all engines of this host with the same model share. The "
-        "first engine starts a server of this size. It is 4 GiB if you give neither this nor an "
-        "address.",
+        help="The size of the pool that all engines of this host with the same model and settings "
+        "share. The first engine starts a server of this size. It is 4 GiB if you give neither "
+        "this nor an address.",
         unit="bytes",
         minimum=1,
     )
     address: str = option(
         "",
         help="Where the server listens: unix:///absolute/path. Without capacity_bytes, the engine "
-        "joins the server of `umbp serve shared` there. Default: a socket for each model, in the "
-        "system's folder for temporary files.",
+        "joins the server of `umbp serve shared` there. Default: a socket for each model and its "
+        "settings, in the system's folder for temporary files.",
     )
     use_hugepages: bool | None = huge_pages_option(
         " A server that runs already keeps the pages that it has."

@@ -176,7 +176,7 @@ class PoolServer:
         self._epochs.close()
         os.close(self._history)
         logging.getLogger("umbp").removeHandler(self._lines)
-        suffixes = ("json", "log") if self._last_connection is not None else ()
+        suffixes = ("json", "log", "manifest.json") if self._last_connection is not None else ()
         self._listener.release(*map(self._address.beside, suffixes))
         if self._last_connection is not None:
             self._last_connection.close()

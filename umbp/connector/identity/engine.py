@@ -17,12 +17,14 @@ from typing import Any, Final
 
 import attrs
 
+from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.identity import foreign, settings
 from umbp.connector.identity.attributes import parts_of
 from umbp.connector.identity.fields import differences
 from umbp.connector.identity.hiding import hidden
 from umbp.connector.identity.launchers import common
 from umbp.connector.identity.namespace import digest, model_parts, weights_digest
+from umbp.connector.identity.other_pools import OwnPool
 from umbp.connector.identity.stored import survey_disk
 from umbp.connector.identity.weights import Weights, read_weights
 from umbp.connector.start.config import ConnectorConfig
@@ -55,12 +57,14 @@ class Identity:
         summary: Text on the namespace and the disk, for the log line at the engine's start.
         earlier: Namespaces under which earlier releases have left this engine's KV on disk.
             See ``umbp.keys.in_other_epoch``.
+        pool: Only on the first rank of an engine with backend ``shared``.
     """
 
     manifest: dict[str, Any]
     keyspace: KeySpace
     summary: str = ""
     earlier: tuple[bytes, ...] = ()
+    pool: OwnPool | None = attrs.field(default=None, eq=False)
 
 
 def identify_configuration(configured: dict[str, Any]) -> Identity:
@@ -113,13 +117,20 @@ def identify_worker(
     manifest = _manifest(configured, vllm_config, [(one, kinds) for _, one, kinds in ranks])
     seconds = time.monotonic() - begun_s + sum(one.load_seconds or 0 for one in weights.values())
 
+    namespace, pool = digest(manifest), None
     found: tuple[tuple[bytes, ...], str] = (), ""
     if worker is None or config.topology.is_first_on_host(parallel.rank % config.rank_count):
         found = survey_disk(config, manifest, configured, vllm_config, spelled)
+        # Before the next exchange, after which any rank may start the server.
+        if isinstance(config.backend_options, SharedOptions):
+            pool = OwnPool(config.backend_options, namespace, hidden(manifest))
+            pool.check_memory()
     earlier, on_disk = found if worker is None else running.gather(found)[0]
-    namespace = digest(manifest)
-    summary = f"; namespace {namespace.hex()[:12]} (fingerprint in {seconds:.2f} s){on_disk}"
-    return Identity(hidden(manifest), KeySpace(namespace), summary, earlier)
+    of_pool = "" if pool is None else "; a new pool" if pool.is_new else "; joins a running pool"
+    summary = (
+        f"{of_pool}; namespace {namespace.hex()[:12]} (fingerprint in {seconds:.2f} s){on_disk}"
+    )
+    return Identity(hidden(manifest), KeySpace(namespace), summary, earlier, pool)
 
 
 def moves_weights(vllm_config: Any) -> bool:

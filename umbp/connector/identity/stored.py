@@ -23,8 +23,8 @@ from umbp import __version__
 from umbp.backends.base import StoredNamespace
 from umbp.backends.cache.disk.formats import UNKNOWN_RELEASE, WRITERS
 from umbp.backends.shared_epoch import SharedEpoch
-from umbp.connector.identity.fields import differences
-from umbp.connector.identity.hiding import comparable, filled, has_tag, hidden
+from umbp.connector.identity.fields import differences, name_differences
+from umbp.connector.identity.hiding import comparable, filled, hidden
 from umbp.connector.identity.launchers import as_spelled_in, common
 from umbp.connector.identity.namespace import digest, model_parts
 from umbp.connector.identity.settings import earlier_settings
@@ -33,10 +33,6 @@ from umbp.keys import NAMESPACE_BYTES, in_other_epoch
 from umbp.options import format_size
 
 logger = logging.getLogger(__name__)
-
-_FIELDS_SHOWN: Final = 3
-"""The start line names at most this many fields in which the KV on disk differs."""
-_VALUE_CHARACTERS: Final = 40
 
 _EARLIER_MAX: Final = 4
 """The most earlier namespaces that an engine serves. Each slows the lookup of a missing block."""
@@ -314,21 +310,12 @@ def _usable(
     total = format_size(sum(one.size_bytes for one in stored))
     if usable := sum(one.size_bytes for one in stored if one.namespace in served):
         return f"can use {format_size(usable)} of {total} on disk"
-    others = [_shown_differences(manifest, one.manifest) for one in stored if one.manifest]
+    others = [shown_differences(manifest, one.manifest) for one in stored if one.manifest]
     nearest = min(others, key=lambda paths: ("vllm" in paths, len(paths)), default=None)
     if not nearest:
         return f"can use none of {total} on disk, which is from umbp 0.1 or has lost its manifest"
-    if "vllm" in nearest:
-        nearest = {"vllm": nearest["vllm"]}  # Nothing else would help, and much else follows.
-    fields = [
-        path
-        if path.startswith("weights.") or has_tag(ours + theirs)
-        else f"{path} ({ours[:_VALUE_CHARACTERS]} here, {theirs[:_VALUE_CHARACTERS]} on disk)"
-        for path, (ours, theirs) in nearest.items()
-    ]
-    more = f" and {len(fields) - _FIELDS_SHOWN} more" if len(fields) > _FIELDS_SHOWN else ""
-    shown = ", ".join(fields[:_FIELDS_SHOWN])
-    return f"can use none of {total} on disk, which differs in {shown}{more}"
+    shown = name_differences(nearest, "on disk")
+    return f"can use none of {total} on disk, which differs in {shown}"
 
 
 def while_held(summary: str) -> str:
@@ -337,7 +324,7 @@ def while_held(summary: str) -> str:
     return f"{later}; another engine holds the disk, so this one restores nothing from it yet"
 
 
-def _shown_differences(
+def shown_differences(
     manifest: dict[str, Any], label: dict[str, Any]
 ) -> dict[str, tuple[str, str]]:
     """Returns both values of each field in which ``label``, a manifest on disk, differs.

@@ -27,6 +27,7 @@ from umbp.backends.shared_epoch import FollowsEpochs
 from umbp.connector.identity.engine import Identity
 from umbp.connector.identity.epoch_watch import open_epoch
 from umbp.connector.identity.handshake import Greeting
+from umbp.connector.identity.other_pools import OwnPool
 from umbp.connector.identity.stored import while_held
 from umbp.connector.kv.kinds import has_state
 from umbp.connector.kv.layout import kv_memory, layer_spans
@@ -79,6 +80,7 @@ class WorkerParts:
     _capacities: Sequence[int] = attrs.field(default=(), init=False)
     _layouts: Sequence[Sequence[ObjectLayout]] = attrs.field(default=(), init=False)
     _identity_summary: str = attrs.field(default="", init=False)
+    _own_pool: OwnPool | None = attrs.field(default=None, init=False)
 
     def identify_as(self, identity: Identity) -> Identity:
         """Makes the worker use the keys of ``identity``. Call it before ``register``.
@@ -96,7 +98,8 @@ class WorkerParts:
             first = identity.earlier[0][:NAMESPACE_BYTES]
             identity = attrs.evolve(identity, keyspace=KeySpace(first))
         self._keyspace, self._identity_summary = identity.keyspace, identity.summary
-        return identity
+        self._own_pool = identity.pool
+        return attrs.evolve(identity, pool=None)
 
     def register(self, kv_caches: Mapping[str, Any], kv_cache_config: Any) -> WorkerSide:
         """Registers the GPU KV cache, starts any lookup and pin servers, and returns the side."""
@@ -104,6 +107,8 @@ class WorkerParts:
             kv_memory(kv_caches, kv_cache_config), namespace=self._keyspace.namespace
         )
         self._pool.register(memory)
+        if self._own_pool is not None:
+            self._own_pool.announce()
         if self._config.backend.pool_in_worker and self._config.topology.manages_pool(self._rank):
             has_disk = self._config.backend.has_disk(self._config.backend_options)
             self._server = LookupServer(
