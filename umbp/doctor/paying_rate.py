@@ -16,7 +16,7 @@ from umbp.options import format_size
 
 SPEED_FLAG: Final = "--prefill-tokens-per-second"
 
-# Source: "One restore" in docs/speed.md, where an H200 runs the shape of Llama-3.1-8B.
+# Source: "On a GPU" in docs/speed.md, where an H200 prefills the shape of Llama-3.1-8B.
 _H200_TOKENS_PER_S: Final = 35_000
 _H200_PARAMETERS: Final = 7e9
 _H200_SIZES: Final = PoolSizes(128 << 10)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What each option of vLLM's connectors means in umbp. docs/migrate.md shows this table."""
+"""What each option of vLLM's connectors means in umbp. docs/migrate.md has the renamed ones."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
