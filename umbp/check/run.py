@@ -3,10 +3,8 @@
 
 import asyncio
 import functools
-import os
 from collections.abc import Callable, Sequence
 from typing import Final
-from urllib.parse import urlsplit
 
 import aiohttp
 import attrs
@@ -15,10 +13,10 @@ from umbp.check.client import Client, ServerError, open_session
 from umbp.check.engine import Engine, Outcome, shortest_hit
 from umbp.check.plan import CHATS, Hit, Plan, make_plan
 from umbp.check.prompts import PromptWriter
+from umbp.check.reaching import clean_key, root_url, why_unreachable
 from umbp.check.sender import Sender, together
 from umbp.check.server import ONE_SERVER, NotVllm, Server, Undecided, has_traffic, read_server
 from umbp.check.verdict import Result, Verdict
-from umbp.errors import ConfigError
 
 _FIRST_ANSWER_S: Final = 30.0
 _MESSAGE_LENGTH: Final = 400
@@ -61,9 +59,7 @@ class Findings:
 
 def run_check(settings: Settings, operator: Operator) -> Findings:
     """Checks a server. Raises an ``UmbpError`` if it cannot be reached, or refuses."""
-    url, key = _root_url(settings.url), settings.api_key.strip()
-    if not (key.isascii() and key.isprintable()):
-        raise ConfigError("the API key has characters that HTTP does not allow; check --api-key")
+    url, key = root_url(settings.url), clean_key(settings.api_key)
     doing = ""
 
     def show(text: str) -> None:
@@ -158,39 +154,11 @@ def _announcement(server: Server, plan: Plan, question_tokens: int) -> str:
     )
 
 
-def _root_url(given: str) -> str:
-    """Returns the URL below which vLLM has its routes. People often give that of OpenAI's API."""
-    example = "give one like http://localhost:8000"
-    if "@" in given or "?" in given:
-        raise ConfigError(f"the URL has a user or a query; {example}, and a key with --api-key")
-    try:
-        parts = urlsplit(given if "://" in given else f"http://{given}")
-        (parts.hostname or "").encode("idna")
-        is_usable = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
-    except ValueError:
-        is_usable = False
-    if not is_usable:
-        raise ConfigError(f"{given!r} is not the URL of a server; {example}")
-    path = parts.path.rstrip("/")
-    for route in ("/completions", "/chat", "/models", "/v1"):
-        path = path.removesuffix(route)
-    return f"{parts.scheme}://{parts.netloc}{path}"
-
-
 def _explain(error: Exception, *, has_key: bool) -> tuple[str, str]:
     """Returns the cause of a failure, and what to do."""
-    if isinstance(error, asyncio.TimeoutError):
-        return "no answer in time", "check the URL and vLLM's log, or raise --timeout"
-    if isinstance(error, aiohttp.ClientSSLError):
-        return f"TLS failed ({error.os_error})", "check http or https, and SSL_CERT_FILE"
-    if isinstance(error, aiohttp.ClientConnectorError):
-        number = error.errno or 0
-        reason = os.strerror(number) if number > 0 else error.strerror
-        return f"cannot connect ({reason})", "check the URL, and that vLLM has finished its start"
-    if not isinstance(error, ServerError):
-        return f"the connection broke ({error})", "check the URL, and look at vLLM's log"
-    if error.status in (401, 403):
-        return str(error), "check the API key" if has_key else "set VLLM_API_KEY, or give --api-key"
+    if why := why_unreachable(error, has_key=has_key):
+        return why
+    assert isinstance(error, ServerError)
     is_failure = error.status in (400, 429) or (error.status or 500) >= 500
     if is_failure and not isinstance(error, NotVllm):
         return str(error), "look at vLLM's flags and log. If this is a router, give an engine's URL"
