@@ -27,8 +27,7 @@ def size(
         list[Path],
         typer.Argument(
             metavar="LOG...",
-            help="JSON Lines, CSV, key=value lines or vLLM's log, also compressed. Several files "
-            "count as one log. - is standard input.",
+            help="Files or folders, which count as one log. - is standard input.",
         ),
     ],
     gpu_tokens: Annotated[
@@ -67,6 +66,7 @@ def size(
     output_field: Annotated[str, _field("output_length")] = "",
     session_field: Annotated[str, _field("session_id")] = "",
     hashes_field: Annotated[str, _field("hash_ids")] = "",
+    messages_field: Annotated[str, _field("messages")] = "",
     time_format: Annotated[
         str,
         typer.Option(metavar="FORMAT", help="Such as '%d/%m/%Y %H:%M', or a unit: s, ms, us, ns."),
@@ -124,6 +124,36 @@ def size(
     Replays a log of requests with several pool sizes. For each size, shows how many prompt tokens
     are still on the GPU, how many umbp restores, and how many vLLM prefills. Also sizes a disk,
     and compares sticky routing, random routing and a shared pool for several replicas.
+
+    A log is vLLM's own (VLLM_LOGGING_LEVEL=DEBUG and --enable-log-requests), or has a request in
+    each line or row: JSON, key=value pairs, a table with a header, or Parquet (pip install duckdb).
+    It may be compressed with gzip, bzip2, xz, zstd or zip, or be a container's log file. A request
+    needs the length of its prompt, and messages, hashes or a session id:
+
+    \b
+      timestamp      a date or a number; also time, created, start_time
+      input_length   the whole prompt; also prompt_tokens, input_tokens
+      output_length  also completion_tokens, output_tokens
+      messages       as in a chat request, beside its tools and system
+      hash_ids       a hash for each block of the prompt; also block_hashes
+      session_id     also conversation_id, chat_id
+      replica        also pod, upstream_addr, dp_rank
+      cached_tokens  the engine's own hits, which umbp compares with its replay
+
+    A flag names any other field, with dots for nested ones: --session-field metadata.user.
+    --session-field and --hashes-field replace the messages. OpenTelemetry's gen_ai.*, LiteLLM,
+    Langfuse, Datadog, MLflow, Mooncake's traces, Claude Code's sessions, AIPerf's
+    profile_export.jsonl and inference-perf's per_request_lifecycle_metrics.json need no flag.
+    These logs need one, and it applies to all lines:
+
+    \b
+      several models                --only-model qwen3-8b,my-adapter
+      Codex's sessions              --session-field payload.id
+      Claude Code's telemetry       --cached-field cache_read_tokens,cache_creation_tokens
+      AIPerf's input files          --new-tokens-only
+      dates such as 01/02/2026      --time-format '%d/%m/%Y %H:%M'
+      times in ms, with a disk      --time-format ms
+      a file for each engine        --replicas N
     """
     from umbp.doctor.config_file import read_config_file
     from umbp.doctor.plan import read_plan
@@ -164,6 +194,7 @@ def size(
         "output": output_field,
         "session": session_field,
         "hashes": hashes_field,
+        "messages": messages_field,
         "cached": cached_field,
         "replica": replica_field,
     }

@@ -5,13 +5,16 @@ A file passes through these modules in order:
 
     files     several files as one log
     lines     bytes to lines: compression, encodings, the logs of containers
-    records   lines to records: JSON, tables, vLLM's log
+    records   lines to records: JSON and tables
+    vllm_log  the prompts in vLLM's log, with their salts, adapters and images
     prefixes  the time and the pod in front of a line
     pairs     a line of key=value pairs to an object
     objects   JSON to records: JSON in texts, requests in lists
     spans     advice for the files of tracing systems
     fields    a record to the lengths and ids of a request
     gen_ai    OpenTelemetry's names for these fields, and what its lengths count
+    messages  what the messages of requests share
+    entries   records to requests, within the ``limits``
     times     the spellings of times
     units     the unit of times that are plain numbers
     order     the order of the requests
@@ -36,10 +39,11 @@ finds clients that drop old messages, ``lives`` finds replicas that start or sto
 and makes the ``report``, whose advice on disks is from ``disk_speed`` and ``disk_writes``.
 """
 
+from umbp.sizing.entries import DEFAULT_BLOCK_TOKENS
 from umbp.sizing.fields import Line
 from umbp.sizing.gpu import gpu_hits
 from umbp.sizing.log import Log, LoggedRequest
-from umbp.sizing.reader import DEFAULT_BLOCK_TOKENS, read_log
+from umbp.sizing.reader import read_log
 from umbp.sizing.replay import UNLIMITED_BYTES, restored_tokens
 
 __all__ = [

@@ -9,12 +9,16 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from umbp.sizing.log import LogEntry, Notes
+from umbp.sizing.fields import no_number
+from umbp.sizing.log import Log, LogEntry, Notes
 from umbp.sizing.turns import IF_NEW_TOKENS, later_turns
 from umbp.utils.shell import shell_word
 
 _PROMPT_TOKENS_MIN: Final = 16
 """A chat template and a short question together have more."""
+_HITS_DIFFER: Final = 0.1
+"""A replay may miss the engine's hits by this share of the prompt tokens."""
+_PUNCTUATION: Final = re.compile(r"[^\w\udc80-\udcff]{1,8}$")
 _IF_CACHED: Final = "if other fields hold the cached tokens, name them with --cached-field"
 
 
@@ -55,6 +59,9 @@ def check_entries(
     new_tokens_only: bool,
 ) -> None:
     """Takes the requests in the order of their times."""
+    for reason in map(no_number, ("prompt", "output")):
+        if notes.skipped[reason] > max(len(entries) / 10, 2):
+            notes.warn_of_misreading(f"in many lines, {reason}; write it as plain digits")
     _check_session_ids(entries, notes)
     _check_order(entries, notes)
     _check_scripts(entries, notes)
@@ -79,6 +86,31 @@ def check_entries(
         _check_hashes(entries, hash_tokens, notes)
 
 
+def engine_hits(entries: Sequence[LogEntry]) -> tuple[int, int]:
+    """Returns the least and the most tokens that were cached. A request may not say how many."""
+    known = sum(min(one.hit_tokens or 0, one.input_length) for one in entries)
+    return known, known + sum(one.input_length for one in entries if one.hit_tokens is None)
+
+
+def check_hits(log: Log, on_gpu: int, unlimited: int) -> None:
+    """Any engine hits what stays on its GPU, and no more than an unlimited pool has."""
+    total = log.prompt_tokens
+    least, most = log.engine_hits or (0, total)
+    if least - unlimited > _HITS_DIFFER * total:
+        log.notes.warn_of_misreading(
+            f"the log calls {least / total:.0%} of the prompt tokens cached, but the replay finds "
+            f"at most {unlimited / total:.0%}; the log does not show all that its requests share, "
+            "as when a gateway invents session ids; log messages or hashes, or see --session-field"
+        )
+    elif on_gpu - most > _HITS_DIFFER * total:
+        log.notes.warn_of_misreading(
+            f"the log calls at most {most / total:.0%} of the prompt tokens cached, but the replay "
+            f"finds {on_gpu / total:.0%} on the GPU alone; requests may share less than the log "
+            "shows, or the engine differs from --gpu-tokens and --replicas, or it does not report "
+            "its hits (vLLM needs --enable-prompt-tokens-details)"
+        )
+
+
 def _check_session_ids(entries: Sequence[LogEntry], notes: Notes) -> None:
     ids = [entry.session for entry in entries if not entry.keys]
     if alone := ids.count(None):
@@ -89,7 +121,7 @@ def _check_session_ids(entries: Sequence[LogEntry], notes: Notes) -> None:
     sessions = dict.fromkeys(session for session in ids if session is not None)
     spellings: dict[str, int | str] = {}
     for session in sessions:
-        plain = re.sub(r"\W{1,8}$", "", unicodedata.normalize("NFKC", str(session)).casefold())
+        plain = _PUNCTUATION.sub("", unicodedata.normalize("NFKC", str(session)).casefold())
         if (other := spellings.setdefault(plain, session)) != session:
             notes.warn(
                 f"session ids such as {other!r:.60} and {session!r:.60} look alike, but count as "
@@ -191,7 +223,7 @@ def _check_hashes(entries: Sequence[LogEntry], hash_tokens: int, notes: Notes) -
     continued: set[int | str | None] = set()
     fresh: Counter[int | str | None] = Counter()
     turns = 0
-    for before, turn in later_turns([entry for entry in entries if entry.keys]):
+    for before, turn in later_turns([entry for entry in entries if entry.keys and not entry.chars]):
         turns += 1
         starts.add((before.session, before.keys[:8]))
         if (turn.session, turn.keys[:8]) in starts:

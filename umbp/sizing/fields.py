@@ -8,7 +8,7 @@ import reprlib
 import sys
 import textwrap
 import unicodedata
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Annotated, Any, Final
 
 import attrs
@@ -16,13 +16,13 @@ import msgspec
 
 from umbp.errors import UsageError
 from umbp.sizing import gen_ai
+from umbp.sizing.limits import REQUEST_TOKENS_MAX
 from umbp.sizing.load_generators import generator_of, other_file
 from umbp.sizing.log import BadLog, Notes, ReplicaValues
+from umbp.sizing.pairs import decoded
 from umbp.sizing.replicas import REPLICA_NAMES, replica_id
 from umbp.sizing.units import unit_in_name
 from umbp.utils.values import AmbiguousValue, parse_count
-
-REQUEST_TOKENS_MAX: Final = 100_000_000
 
 NAMES: Final = {
     "time": (
@@ -32,14 +32,16 @@ NAMES: Final = {
     ),
     "input": (
         *("input_length", "input_len", "input_tokens", "prompt_tokens", "prompt_length"),
-        *("prompt_len", "context_tokens", "request_tokens"),
+        *("prompt_len", "context_tokens", "request_tokens", "tokens_prompt"),
+        "usage_details.input",  # Langfuse
     ),
     "output": (
         *("output_length", "output_len", "output_tokens", "completion_tokens"),
-        *("generated_tokens", "response_tokens"),
+        *("generated_tokens", "response_tokens", "tokens_completion", "usage_details.output"),
     ),
     "session": ("session_id", "session", "conversation_id", "conversation", "conv_id", "chat_id"),
     "hashes": ("hash_ids", "block_hashes", "prefix_block_hashes"),
+    "messages": ("messages",),
 }
 """Usual names of each field. The first is umbp's own. The flag ``--KEY-field`` names another."""
 
@@ -54,10 +56,20 @@ _REQUEST_IDS: Final = (
 )
 _MODELS: Final = (
     *("model", "model_name", "served_model_name", "request_model", "provided_model_name"),
-    *("response_model", "model_id"),
+    *("response_model", "model_id", "model_permaslug", "model_slug"),
 )
 _CACHED_TOKENS: Final = ("cache_read_input_tokens", "cache_creation_input_tokens")
 """Anthropic's API does not count these in ``input_tokens``."""
+_HIT_TOKENS: Final = (
+    *("cached_tokens", "cached_input_tokens", "input_cached_tokens", "num_cached_tokens"),
+    *("cache_read_input_tokens", "cache_read_tokens", "prompt_cache_hit_tokens", "tokens_cached"),
+)
+_BEFORE_MESSAGES: Final = ("tools", "system", "instructions")
+_ANSWER: Final = re.compile("output|response|choices", re.IGNORECASE)
+_SUM: Final = re.compile(r"(total|cumul)\w{0,20}usage\.", re.IGNORECASE)
+"""Codex has the sums of a whole session in ``total_token_usage``."""
+_OF_LITELLM: Final = ("startTime", "call_type", "cache_key", "spend", "litellm_call_id")
+"""Beside these, ``cache_hit`` means that no engine has seen the request."""
 _MAY_BE_CACHED: Final = re.compile(
     r"(?=.*(cache|prefix|reuse|history))(?=.*(tok|len|read|writ|creat|cached?$|prefix$))"
     r"(?!.*(total|cumul|max|limit|capacity|miss|uncached|ephemeral|cost|usd|byte|time|ms$|id$))",
@@ -66,10 +78,11 @@ _MAY_BE_CACHED: Final = re.compile(
 """Names that sound like a part of the prompt. Such a field only causes a warning."""
 _LIKELY: Final = {
     "time": "time|start|date|creat",
-    "input": "(input|prompt|context|cache|prefix).*(tok|len)|isl",
-    "output": "(output|completion|answer|generat).*(tok|len)|osl",
+    "input": "(input|prompt|context|cache|prefix).*(tok|len)|isl|usage",
+    "output": "(output|completion|answer|generat).*(tok|len)|osl|usage",
     "session": "session|conv|chat|thread|user|correlation|trace|hash",
     "hashes": "hash|block",
+    "messages": "message|input|prompt|request",
 }
 """If a message has no room for all names, those that sound like the missing field come first."""
 _LISTED_CHARS: Final = 300
@@ -82,6 +95,7 @@ _NOTHING: Final = re.compile(
 )
 """What logs write if there is no value."""
 _ROUNDED_ID: Final = re.compile(r"\d([.,]\d{1,6})?[eE]\+\d\d")
+_COUNT: Final = re.compile(r"[1-9]\d{1,7}")
 _HASH: Final = re.compile(r"""[^\s,;|'"\[\]{}()]+""")
 
 
@@ -119,7 +133,11 @@ class Columns:
     replicas: Sequence[tuple[str, int]] = ()  # With the usual name of each field.
     script: int | None = None
     script_chars: int = 0
-    gen_ai_cached: Sequence[Sequence[int]] = ()  # For reads and for writes, each with its synonyms.
+    maybe_left_out: Sequence[Sequence[int]] = ()  # Cache reads and writes, each with its synonyms.
+    is_like_anthropic: bool = False
+    hits: Sequence[int] = ()
+    sums: Sequence[int] = ()
+    gateway_hits: Sequence[int] = ()
     operations: Sequence[int] = ()
 
 
@@ -145,8 +163,22 @@ class Record:
         return found
 
     def cached_tokens(self) -> int:
-        """Returns OpenTelemetry's count of the tokens read from a cache or written to it."""
-        return sum(max(self._counts(one).values(), default=0) for one in self.columns.gen_ai_cached)
+        """Returns the tokens read from a cache or written to it, if the length may lack them."""
+        found = self.columns.maybe_left_out
+        return sum(max(self._counts(one).values(), default=0) for one in found)
+
+    def hit_tokens(self) -> int | None:
+        return max(self._counts(self.columns.hits).values(), default=None)
+
+    def messages(self) -> tuple[list[Any], Any] | None:
+        """Returns the messages, with what a chat template puts before them, and their salt."""
+        for at in self.columns.positions["messages"]:
+            if (found := decoded(self.values[at])) and isinstance(found, list):
+                row = dict(zip(self.columns.names, self.values, strict=True))
+                parent = "".join(self.columns.names[at].rpartition(".")[:2])
+                before = [decoded(row.get(parent + name)) for name in _BEFORE_MESSAGES]
+                return [*before, *found], row.get(f"{parent}cache_salt") or None
+        return None
 
     def is_agent_span(self) -> bool:
         return any(self.values[at] in gen_ai.AGENT_OPERATIONS for at in self.columns.operations)
@@ -157,6 +189,8 @@ class Record:
         return 0
 
     def request_id(self) -> str | None:
+        if self.columns.sums:  # Events with equal sums tell of the same request.
+            return str([self.opened, *(self.values[at] for at in self.columns.sums)])
         ids = (self.values[at] for at in self.columns.request_ids)
         return next((str(one).strip() for one in ids if not _is_nothing(one)), None)
 
@@ -181,6 +215,8 @@ class Record:
         columns, values = self.columns, self.values
         if any(_FAILED.match(str(values[at])) for at in columns.status):
             raise BadLine("the request failed")
+        if any(str(values[at]).lower() in ("true", "t", "1") for at in columns.gateway_hits):
+            raise BadLine("the gateway has answered from its own cache")
         prompt = self._length(self._value("input"), "prompt")
         cached = (values[at] for at in columns.cached)
         prompt += sum(self._length(one, "prompt") for one in cached if one and not _is_nothing(one))
@@ -215,7 +251,7 @@ class Record:
                 raise BadLine(no_length(part))
             value = self._count(value)
         if value is None or value < 0:
-            raise BadLine(f"the length of the {part} is not a number of tokens")
+            raise BadLine(no_number(part))
         if value > REQUEST_TOKENS_MAX:
             raise BadLog(
                 f"the {part} has {reprlib.repr(value)} tokens, and the limit is "
@@ -229,10 +265,10 @@ class Record:
         if not isinstance(value, str):
             return None
         try:
-            return int(value) if value.isdecimal() else parse_count(_without_text_marker(value))
+            return int(value) if value.isdecimal() else parse_count(value)
         except AmbiguousValue as error:
             # There are no parts of tokens, so only a number like 1.000 has two meanings.
-            digits = _without_text_marker(value).replace(".", "")
+            digits = value.strip().replace(".", "")
             if self.has_decimal_comma or not digits.endswith("000"):
                 return int(digits)
             raise BadLog(f"the length {error}; write it without a point") from None
@@ -256,6 +292,7 @@ class Fields:
         """The fields that any record has."""
         self.may_time_be_duration = False
         self._time_units: set[str] = set()
+        self._counts: set[str] = set()
         self._notes = notes
         self.columns = functools.lru_cache(1024)(self._columns)
         self._positions = functools.lru_cache(4096)(self._find)
@@ -281,15 +318,21 @@ class Fields:
             bool(self._find(field, names)) for field in NAMES
         )
 
+    def note_counts(self, fields: Iterable[tuple[str, Any]]) -> None:
+        """Remembers the fields that hold a whole number, because a length is among them."""
+        self._counts.update(
+            name for name, one in fields if type(one) in (int, str) and _COUNT.fullmatch(str(one))
+        )
+
     def missing(self, field: str, names: Sequence[str]) -> str:
         """Says that no record has a field, and which names there are."""
+        known = listed(names, field, self._counts if field in ("input", "output") else ())
         if field in self.chosen:
-            chosen = self.chosen[field]
-            return f"has no field {chosen!r} for --{field}-field; {listed(names, field)}"
+            return f"has no field {self.chosen[field]!r} for --{field}-field; {known}"
         fix = f"{file}; in any other log, name it" if (file := other_file(names)) else "name it"
         return (
             f"has no field with the {field}'s length in tokens, such as {NAMES[field][0]}; {fix} "
-            f"with --{field}-field; {listed(names, field)}"
+            f"with --{field}-field; {known}"
         )
 
     def _columns(
@@ -313,8 +356,10 @@ class Fields:
         }
         if not positions["input"]:
             return None
+        # Of several fields for messages, a gateway may fill only one.
+        positions["messages"] = self._positions("messages", names[: len(inner)])
         for field, found in positions.items():
-            if found and field not in self.seen:
+            if found and field not in self.seen and (field != "messages" or field in self.chosen):
                 self.seen.add(field)
                 name, usual = names[found[0]], NAMES[field][0]
                 if field == "time" and field not in self.chosen:
@@ -324,18 +369,24 @@ class Fields:
         input_name = names[positions["input"][0]]
         prefix, is_split, _ = input_name.rpartition("input_tokens")
         cached = [prefix + name for name in _CACHED_TOKENS if is_split and prefix + name in inner]
-        gen_ai_cached = []
-        if gen_ai.positions("input", [input_name]) and not self._cached:
-            cached = []
-            gen_ai_cached = [gen_ai.positions(one, inner) for one in ("cache_read", "cache_write")]
-        if cached:
-            self._notes.warn(f"added {' and '.join(cached)} to the length of each prompt")
+        left_out = []
+        if not self._cached:
+            left_out, cached = [[names.index(name)] for name in cached], []
+            if gen_ai.positions("input", [input_name]):
+                left_out = [gen_ai.positions(one, inner) for one in ("cache_read", "cache_write")]
+        sums = [at for at, name in enumerate(inner) if _SUM.search(name)]
+        if _SUM.search(input_name):
+            self._notes.warn_of_misreading(
+                f"{input_name!r} seems to sum up several requests; name the length of one prompt "
+                "with --input-field"
+            )
+        single = ["" if at in sums else name for at, name in enumerate(inner)]
         added = set(map(names.index, cached))
         for name in self._cached:
             if found := _named(inner, name):
                 self.unseen_cached.discard(name)
                 added.add(found[0])
-        taken = added.union(*positions.values(), *gen_ai_cached)
+        taken = added.union(*positions.values(), *left_out)
         generator = generator_of(names)
         self._time_units.update(self._unit_of(names[at], names) for at in positions["time"])
         # The workers of a load generator are no replicas.
@@ -355,7 +406,13 @@ class Fields:
             replicas=self._replicas(["" if at in taken else one for at, one in enumerate(servers)]),
             script=next(iter(_exactly(names, [generator.script] if generator else [])), None),
             script_chars=generator.script_chars if generator else 0,
-            gen_ai_cached=gen_ai_cached,
+            maybe_left_out=left_out,
+            is_like_anthropic=bool(left_out)
+            and not gen_ai.positions("input", [input_name])
+            and not _matches(inner, ["total_tokens"]),
+            hits=_matches(single, _HIT_TOKENS) or gen_ai.positions("cache_read", inner),
+            sums=sums,
+            gateway_hits=_exactly(own, ["cache_hit"]) if _exactly(own, _OF_LITELLM) else (),
             operations=gen_ai.positions("operation", inner),
         )
 
@@ -384,6 +441,8 @@ class Fields:
     def _find(self, field: str, names: Sequence[str]) -> list[int]:
         if chosen := self.chosen.get(field):
             return _named(names, chosen)
+        if field == "messages":
+            return [] if self.chosen.keys() & {"session", "hashes"} else _messages(names)
         generator = generator_of(names)
         if generator and (found := _exactly(names, generator.fields.get(field, ()))):
             return found[:1]
@@ -394,6 +453,7 @@ class Fields:
             return next(filter(None, (_matches(names, [name]) for name in NAMES[field])), [])[:1]
         names = ["" if gen_ai.is_partial_count(name) else name for name in names]
         usual = _matches(names, NAMES[field][:1]) or _matches(names, NAMES[field])
+        usual = [at for at in usual if not _SUM.search(names[at])] or usual
         return usual or gen_ai.positions(field, names)
 
 
@@ -401,16 +461,31 @@ def no_length(part: str) -> str:
     return f"the {part} has no length, as if the request failed"
 
 
-def listed(names: Sequence[str], field: str = "") -> str:
+def no_number(part: str) -> str:
+    return f"the length of the {part} is not a number of tokens"
+
+
+def listed(names: Sequence[str], field: str = "", first: Container[str] = ()) -> str:
     printable = [name for name in names if name and name.isprintable()]
     if field and len(", ".join(printable)) > _LISTED_CHARS:
         likely = re.compile(_LIKELY[field], re.IGNORECASE)
-        printable.sort(key=lambda name: (not likely.search(name[-200:]), len(name)))
+        printable.sort(
+            key=lambda name: (name not in first, not likely.search(name[-200:]), len(name))
+        )
     return "its fields are " + textwrap.shorten(", ".join(printable), _LISTED_CHARS)
 
 
 def _exactly(names: Sequence[str], wanted: Sequence[str]) -> list[int]:
     return [names.index(name) for name in wanted if name in names]
+
+
+def _messages(names: Sequence[str]) -> list[int]:
+    return [
+        at
+        for at, name in enumerate(names)
+        if _plain(name.rpartition(".")[2]) in ("messages", "inputmessages", "genaiinputmessages")
+        and not _ANSWER.search(name)
+    ]
 
 
 def _request_ids(names: Sequence[str]) -> list[int]:
@@ -454,7 +529,7 @@ def _replica_values(found: tuple[tuple[str, str, str], ...]) -> ReplicaValues:
 
 
 def _text(value: Any) -> str:
-    return _without_text_marker(str(value)) if type(value) in (str, int, float) else ""
+    return str(value).strip() if type(value) in (str, int, float) else ""
 
 
 def _may_be_cached(name: str) -> bool:
@@ -481,11 +556,6 @@ def _plain(name: str) -> str:
 
 def _is_nothing(value: Any) -> bool:
     return isinstance(value, bool) or _NOTHING.fullmatch(str(value).strip()) is not None
-
-
-def _without_text_marker(text: str) -> str:
-    """Removes what makes a cell of a spreadsheet text: '12 or ="12"."""
-    return text.strip().lstrip("'=").strip("'\"")
 
 
 def session_id(value: Any) -> str | None:

@@ -5,14 +5,17 @@ import itertools
 import os
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from umbp.errors import ConfigError
+from umbp.sizing.limits import FILES_MAX
 from umbp.sizing.lines import PACKED, STANDARD_INPUT
 from umbp.sizing.log import LogEntry, Notes
 
 _NAME_PART: Final = re.compile(r"(?<=\.)(\d{1,4})(?=\.|$)|(\d{1,30})|([^\W\d_]+)")
+_LOG_NAME: Final = re.compile(r"[^.].*\.(jsonl?|ndjson|csv|tsv|log|parquet)\b", re.IGNORECASE)
 
 
 def name_of(path: Path) -> str:
@@ -22,9 +25,22 @@ def name_of(path: Path) -> str:
 def oldest_first(paths: Iterable[Path]) -> list[Path]:
     """Sorts files as rotation names them, so that the order of the arguments does not matter."""
     files: dict[str, Path] = {}
-    for path in sorted(paths, key=_age):
+    found = list(itertools.islice(_files_in(paths), FILES_MAX + 1))
+    if len(found) > FILES_MAX:
+        raise ConfigError(f"the log has more than {FILES_MAX:,} files; name a part of them")
+    for path in sorted(found, key=_age):
         files.setdefault(os.path.realpath(os.path.expanduser(path)), path)
     return list(files.values())
+
+
+def _files_in(paths: Iterable[Path]) -> Iterator[Path]:
+    """A folder stands for the files below it that are named like logs."""
+    for path in paths:
+        if path == STANDARD_INPUT or not os.path.isdir(os.path.expanduser(path)):
+            yield path
+        else:
+            named = (one for one in path.expanduser().rglob("*") if _LOG_NAME.match(one.name))
+            yield from filter(Path.is_file, named)
 
 
 def _age(path: Path) -> tuple[list[tuple[int, int, str]], str]:

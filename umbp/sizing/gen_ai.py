@@ -56,22 +56,23 @@ def without_agent_spans(entries: list[LogEntry], notes: Notes) -> list[LogEntry]
 def add_cached_tokens(entries: Sequence[LogEntry], notes: Notes) -> None:
     """Adds the cached tokens to the prompts of each model whose lengths leave them out.
 
-    The conventions include them, but some gateways pass on the counts of Anthropic or Bedrock.
+    OpenTelemetry, Datadog and MLflow include them. Anthropic's API, with the same names, does not.
     A length cannot include them if they are more than it. The limit of 1 % allows for stray lines.
+    If they come close to the lengths and never exceed them, that is no chance.
     """
-    prompt_tokens, excess_tokens = Counter[str | None](), Counter[str | None]()
+    prompt_tokens, excess_tokens, anthropic_tokens = (Counter[str | None]() for _ in range(3))
     for entry in entries:
         prompt_tokens[entry.model] += entry.input_length
         excess_tokens[entry.model] += max(entry.cached_tokens - entry.input_length, 0)
+        anthropic_tokens[entry.model] += entry.cached_tokens * entry.is_like_anthropic
     models = [
-        model for model, tokens in prompt_tokens.items() if excess_tokens[model] * 100 > tokens
+        model
+        for model, tokens in prompt_tokens.items()
+        if excess_tokens[model] * 100 > tokens or 0 < anthropic_tokens[model] * 2 < tokens
     ]
     for entry in entries:
         if entry.model in models or not entry.input_length:
             entry.input_length += entry.cached_tokens
     for model in models:
         prompts = f"each prompt for {model!r:.60}" if model else "each prompt"
-        notes.warn(
-            f"added the cached tokens of gen_ai.usage to the length of {prompts}, because some "
-            "prompts are shorter than their cached tokens"
-        )
+        notes.warn(f"added the cached tokens to the length of {prompts}, which leaves them out")

@@ -1,34 +1,23 @@
 # SPDX-License-Identifier: Apache-2.0
 """Gets back the lines that a program wrote, however they were compressed, encoded or wrapped."""
 
-import bz2
-import codecs
 import contextlib
-import gzip
 import io
 import itertools
-import lzma
+import json
 import os
 import re
 import sys
 import zipfile
-import zlib
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final, cast
 
 import msgspec
+from xopen import xopen
 
+from umbp.sizing.limits import LINE_CHARS_MAX
 from umbp.sizing.log import BadLog, Notes
-from umbp.utils.text_files import encoding_of
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
-
-LINE_CHARS_MAX: Final = 256 << 20
-"""vLLM logs about 12 MiB for a prompt of a million tokens."""
 
 STANDARD_INPUT: Final = Path("-")
 
@@ -36,19 +25,10 @@ PACKED: Final = (".gz", ".bz2", ".xz", ".zst", ".zip")
 
 NumberedLine = tuple[int, str]
 
-_DECOMPRESSORS: Final[dict[bytes, Callable[[io.BufferedIOBase], io.BufferedIOBase]]] = {
-    b"\x1f\x8b": lambda stream: gzip.GzipFile(fileobj=stream),
-    b"BZh": bz2.BZ2File,
-    b"\xfd7zXZ": cast(Any, lzma.LZMAFile),
-    b"\x28\xb5\x2f\xfd": zstd.ZstdFile,
-}
-_DAMAGED: Final = (OSError, zlib.error, lzma.LZMAError, zstd.ZstdError, zipfile.BadZipFile)
-_OTHER_FILES: Final = {
-    (0, b"PAR1"): "is a Parquet file; export it as CSV or JSON Lines",
-    (0, b"\xd0\xcf\x11\xe0"): "is a workbook; save it as CSV",
-    (257, b"ustar\0"): "is a tar archive; run tar -xOf FILE | umbp size -",
-    (257, b"ustar  \0"): "is a tar archive; run tar -xOf FILE | umbp size -",
-}
+_OTHER_FILES: Final = (
+    "unpack an archive and name its folder, save a workbook as CSV, or end the name of a Parquet "
+    "file with .parquet"
+)
 _CRI: Final = re.compile(r"(\d{4}-\S+) (stdout|stderr) ([PF])(?: |$)")
 """containerd and CRI-O begin each line like this. P marks a part of a longer line."""
 _DOCKER_TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT[\d:]{8}\.\d{9}Z ")
@@ -70,10 +50,10 @@ def read_lines(
     path: Path, notes: Notes, numbering: Callable[[int], int] = int
 ) -> Iterator[NumberedLine]:
     """Yields each line of a file or of standard input, without its end. Raises ``BadLog``."""
-    return _unwrapped(_journal_joined(_file_lines(path, notes, numbering)))
+    return _joined_objects(_unwrapped(_journal_joined(_file_lines(path, notes, numbering))))
 
 
-def too_long(number: int) -> BadLog:
+def _too_long(number: int) -> BadLog:
     return BadLog(
         f"line {number} is longer than {LINE_CHARS_MAX >> 20} MiB; write one request in each line"
     )
@@ -83,76 +63,56 @@ def _file_lines(
     path: Path, notes: Notes, numbering: Callable[[int], int]
 ) -> Iterator[NumberedLine]:
     number = numbering(0)
+    source = _parquet_lines if path.suffix.lower() == ".parquet" else _text_lines
     try:
-        with contextlib.ExitStack() as files:
-            text = _open_text(path, files)
-            while line := text.readline(LINE_CHARS_MAX + 1):
-                number = numbering(number + 1)
-                if len(line) > LINE_CHARS_MAX and not line.endswith("\n"):
-                    raise too_long(number)
-                # Joined files have byte order marks inside, and a crash leaves zeros.
-                yield number, line.strip("\n\ufeff\0\x1a").replace("\xa0", " ")
+        for given in source(path):
+            number = numbering(number + 1)
+            if len(given) > LINE_CHARS_MAX and not given.endswith("\n"):
+                raise _too_long(number)
+            # Joined files have byte order marks inside, and a crash leaves zeros.
+            line = given.strip("\n\ufeff\0\x1a")
+            if number == 1 and "\0" in line and '{"' not in line:
+                raise BadLog(f"is not text; {_OTHER_FILES}")
+            yield number, line
     except EOFError:
         notes.warn(f"the compressed file is cut off after line {number}")
-    except _DAMAGED as error:
-        raise BadLog(f"cannot be read: {getattr(error, 'strerror', None) or error}") from error
+    except (BadLog, MemoryError):
+        raise
+    except Exception as error:  # Each decompressor has errors of its own.
+        cause = getattr(error, "strerror", None) or f"{error}; try to unpack or export it first"
+        raise BadLog(f"cannot be read: {cause}") from error
 
 
-class _Sniffed(io.RawIOBase):
-    """A stream whose first bytes are known in advance. A pipe cannot go back to them."""
-
-    def __init__(self, stream: io.BufferedIOBase) -> None:
-        self._stream = stream
-        self.head = self._unread = stream.read(265)
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, target: Any) -> int:
-        data = self._unread[: len(target)] or self._stream.read1(len(target))
-        self._unread = self._unread[len(data) :]
-        target[: len(data)] = data
-        return len(data)
-
-
-def _open_text(path: Path, files: contextlib.ExitStack) -> io.TextIOWrapper:
-    if path == STANDARD_INPUT:
-        file = cast(io.BufferedIOBase, sys.stdin.buffer)
-    else:
-        file = files.enter_context(Path(os.path.expanduser(path)).open("rb"))  # noqa: SIM115
-    stream = _Sniffed(file)
-    if stream.head.startswith(b"PK\3\4"):
-        archive = file if file.seekable() else io.BytesIO(stream.readall())
-        stream = _Sniffed(files.enter_context(_only_member(archive)))
-    for magic, decompress in _DECOMPRESSORS.items():
-        if stream.head.startswith(magic):
-            stream = _Sniffed(files.enter_context(decompress(io.BufferedReader(stream))))
-    for (offset, magic), problem in _OTHER_FILES.items():
-        if stream.head.startswith(magic, offset):
-            raise BadLog(problem)
-    # Not "replace", which would make different ids in Latin-1 equal.
-    return io.TextIOWrapper(io.BufferedReader(stream), encoding_of(stream.head), "umbp.latin-1")
+def _text_lines(path: Path) -> Iterator[str]:
+    with contextlib.ExitStack() as files:
+        name = os.path.expanduser(path)
+        source: Any = sys.stdin.buffer if path == STANDARD_INPUT else name
+        if os.path.isfile(name) and zipfile.is_zipfile(name):
+            archive = files.enter_context(zipfile.ZipFile(name))
+            members = [one for one in archive.namelist() if not re.search("^__MACOSX/|/$", one)]
+            if len(members) != 1:
+                raise BadLog(f"is an archive of {len(members)} files; {_OTHER_FILES}")
+            source = archive.open(members[0])
+        data = io.BufferedReader(files.enter_context(cast(Any, xopen(source, "rb", threads=0))))
+        # A log that was truncated while a program wrote to it begins with zeros.
+        encoding = json.detect_encoding(head if any(head := data.peek(4)[:4]) else b"")
+        # Not "replace", which would make different ids in Latin-1 equal.
+        text = io.TextIOWrapper(data, encoding, "surrogateescape")
+        while line := text.readline(LINE_CHARS_MAX + 1):
+            yield line
 
 
-def _as_latin_1(error: UnicodeError) -> tuple[str, int]:
-    assert isinstance(error, UnicodeDecodeError)
-    return error.object[error.start : error.end].decode("latin-1"), error.end
-
-
-codecs.register_error("umbp.latin-1", _as_latin_1)
-
-
-def _only_member(file: io.BufferedIOBase) -> io.BufferedIOBase:
+def _parquet_lines(path: Path) -> Iterator[str]:
+    """Yields each row as JSON."""
     try:
-        archive = zipfile.ZipFile(file)
-        names = [name for name in archive.namelist() if not re.search("^__MACOSX/|/$", name)]
-        if "[Content_Types].xml" in names or "mimetype" in names:
-            raise BadLog("is a workbook; save it as CSV")
-        if len(names) != 1:
-            raise BadLog(f"is a ZIP archive of {len(names)} files; unpack it, and name one")
-        return cast(io.BufferedIOBase, archive.open(names[0]))
-    except (RuntimeError, ValueError) as error:  # A password, or an unknown compression.
-        raise BadLog(f"cannot be read: {error}") from error
+        import duckdb
+    except ImportError:
+        raise BadLog("is a Parquet file, which needs DuckDB; run pip install duckdb") from None
+    with duckdb.connect(config={"threads": 1, "autoinstall_known_extensions": False}) as database:
+        name = os.path.realpath(os.path.expanduser(path), strict=True)
+        rows = database.execute("select to_json(t) from read_parquet(?) t", [name])
+        while row := rows.fetchone():
+            yield row[0]
 
 
 def _journal_joined(lines: Iterable[NumberedLine]) -> Iterator[NumberedLine]:
@@ -169,7 +129,7 @@ def _journal_joined(lines: Iterable[NumberedLine]) -> Iterator[NumberedLine]:
         lost = _JOURNAL_BYTES - len(text.encode(errors="replace"))
         pieces.append(text + " " * (lost == 1))
         if len(pieces) * _JOURNAL_BYTES > LINE_CHARS_MAX + 2 * _JOURNAL_BYTES:
-            raise too_long(first)
+            raise _too_long(first)
         if lost not in (0, 1):
             yield first, "".join(unfinished.pop(found[1])[1])
     yield from ((first, "".join(pieces)) for first, pieces in unfinished.values())
@@ -197,7 +157,7 @@ def _unwrapped(lines: Iterable[NumberedLine]) -> Iterator[NumberedLine]:
         first, _, whole = unfinished.setdefault(stream, (number, time, io.StringIO()))
         whole.write(text)
         if whole.tell() > LINE_CHARS_MAX:
-            raise too_long(first)
+            raise _too_long(first)
         if is_last:
             yield _joined(*unfinished.pop(stream))
     yield from itertools.starmap(_joined, unfinished.values())
@@ -220,7 +180,7 @@ def _container_piece(line: str) -> tuple[str, str, str, bool] | None:
     if found := _CRI.match(line):
         return found[2], found[1], line[found.end() :], found[3] == "F"
     if '"log"' in line:
-        with contextlib.suppress(msgspec.MsgspecError, RecursionError):
+        with contextlib.suppress(msgspec.MsgspecError, RecursionError, UnicodeError):
             docker = msgspec.json.decode(line, type=_DockerLine)
             # Collectors of logs keep this form, but drop the line ends.
             is_last = docker.log.endswith("\n") or (
@@ -229,3 +189,29 @@ def _container_piece(line: str) -> tuple[str, str, str, bool] | None:
             time = docker.time or docker.timestamp or docker.collected or ""
             return docker.stream, str(time), docker.log, is_last
     return None
+
+
+def _joined_objects(lines: Iterable[NumberedLine]) -> Iterator[NumberedLine]:
+    """Makes one line of each JSON object that is indented over several lines, as by ``jq``."""
+    pending: list[NumberedLine] = []
+    margin = size = 0
+    for number, line in lines:
+        text = line.lstrip()
+        indent = len(line) - len(text)
+        if pending and (indent > margin or not text):
+            pending.append((number, line))
+            size += len(line) + 1
+            if size > LINE_CHARS_MAX:
+                raise _too_long(pending[0][0])
+        elif pending and text.startswith("}"):
+            yield pending[0][0], "".join(piece for _, piece in pending) + text
+            pending = []
+        else:
+            yield from pending
+            pending = []
+            if text.rstrip() == "{":
+                pending, margin, size = [(number, line)], indent, 0
+            else:
+                yield number, line
+    if pending:  # The file was cut off, but the object may list whole requests.
+        yield pending[0][0], "".join(piece for _, piece in pending)

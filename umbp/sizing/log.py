@@ -2,12 +2,13 @@
 """A log of requests as the simulated caches see it, and what was left out of it."""
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TypeVar, overload
 
 import attrs
 import msgspec
 import numpy as np
+import xxhash
 
 T = TypeVar("T")
 
@@ -28,6 +29,16 @@ def tracked(items: Sequence[T], work: str, progress: Progress) -> Iterator[T]:
     for begin in range(0, len(items), 256):
         progress(f"{work}: {begin / len(items):.0%}")
         yield from items[begin : begin + 256]
+
+
+def digest(value: object) -> int:
+    return xxhash.xxh3_64_intdigest(repr(value).encode())
+
+
+def chained(blocks: Iterable[bytes], scope: int = 0) -> bytes:
+    """Returns a key of 8 bytes for each block, which depends on all blocks up to it."""
+    key, next_key = scope.to_bytes(8, "little") if scope else b"", xxhash.xxh3_64_digest
+    return b"".join([key := next_key(key + one) for one in blocks])
 
 
 class BadLog(Exception):
@@ -53,7 +64,16 @@ class LogEntry(msgspec.Struct, gc=False):
     pod: str = ""
     moment: float = 0  # As in ``LoggedRequest``.
     cached_tokens: int = 0  # Only the whole log shows whether ``input_length`` includes them.
+    is_like_anthropic: bool = False  # It has Anthropic's names for them, and no total of tokens.
+    hit_tokens: int | None = None  # What the engine says that it has taken from a cache.
     is_agent_span: bool = False
+    chars: bytes = b""  # If the keys are those of pieces of messages, where each piece ends.
+
+    def shared_with(self, turn: "LogEntry") -> int:
+        """Returns how many tokens a prompt that continues this request takes from it."""
+        tokens = self.input_length + (self.output_length or 0)
+        # If the prompt is too short for the output, the chat template has removed reasoning.
+        return tokens if turn.input_length >= tokens else self.input_length
 
 
 @attrs.frozen
@@ -165,7 +185,10 @@ class Timespan:
 
 @attrs.frozen
 class Log:
-    """All requests of a log, in order."""
+    """All requests of a log, in order.
+
+    ``engine_hits`` has the least and the most prompt tokens that the log itself calls cached.
+    """
 
     block_tokens: int
     requests: Sequence[LoggedRequest]
@@ -173,6 +196,7 @@ class Log:
     replicas: ReplicaField | None = None
     span: Timespan = attrs.field(factory=Timespan)
     lives: Lives | None = None
+    engine_hits: tuple[int, int] | None = attrs.field(default=None, eq=False)
 
     @property
     def span_s(self) -> float:

@@ -1,19 +1,17 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds the requests in a JSON object: in its own fields, in its texts, and in its lists."""
 
-import ast
-import contextlib
 import functools
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from umbp.sizing.fields import Fields, Record
 from umbp.sizing.log import Notes
-from umbp.sizing.pairs import pairs_in
+from umbp.sizing.pairs import decoded, is_encoded, pairs_in
 from umbp.sizing.spans import Spans, spans_like
 
 Flat = dict[str, Any]
@@ -31,7 +29,6 @@ _CHAT_FIELDS: Final = ("prompt", "question", "messages", "content", "answer", "c
 _REQUEST_LISTS: Final = ("requests", "turns")
 _OF_VLLM: Final = re.compile(r"\d\d-\d\d \d\d:\d\d:\d\d\S* \S*\[\S+\.py:\d+\]")
 """The messages of vLLM and of its plugins have pairs, but none is a request."""
-_ENCODED: Final = re.compile(r"""\s*"?(\[\s*)?\{\s*\\?["']""")
 
 
 class Objects:
@@ -44,7 +41,8 @@ class Objects:
         self._opened: str | None = None
         self._opening_type: object = None
         self._has_pairs = False
-        self.names: Sequence[str] = ()
+        self._all_names: dict[str, None] = {}
+        self.names: Collection[str] = ()
         self.first_names: Sequence[str] = ()
         """The fields of an object before the first request, which may open its conversation."""
         self.spans: Spans | None = None
@@ -84,7 +82,7 @@ class Objects:
         return (None if is_broken else pairs), is_broken
 
     def _records(self, found: Any, outer: Flat, scope: int, depth: int) -> Iterator[Record]:
-        found = _decoded(found)
+        found = decoded(found)
         if isinstance(found, list) and depth:
             for item in found:
                 yield from self._records(item, outer, scope, depth - 1)
@@ -109,8 +107,12 @@ class Objects:
             values = (*own.values(), *texts.values(), *outer.values())
             yield Record(columns, values, scope=scope, opened=self._opened)
             return
-        if not self._fields.seen and len(names := own | texts | outer) > len(self.names):
-            self.names = tuple(names)
+        if not self._fields.seen:
+            # The widest object may be a file that a tool has read, so the names of all count.
+            names = own | texts | outer
+            self._fields.note_counts(names.items())
+            self._all_names.update(dict.fromkeys(names))
+            self.names = self._all_names.keys()
         self._open(own | texts)
 
     def _open(self, found: Flat) -> None:
@@ -131,7 +133,7 @@ class Objects:
         for name, value in own.items():
             if not is_encoded(value) or (is_request and name.rpartition(".")[2] in _CHAT_FIELDS):
                 continue
-            if (found := _decoded(value)) is not value:
+            if (found := decoded(value)) is not value:
                 texts |= _flattened({name: found}, opens_texts=True)
             elif is_request:
                 self._notes.warn(f"the field {name!r} has JSON that is unfinished or damaged")
@@ -157,11 +159,6 @@ class Objects:
         return any(self._fields.has(field, names) for field in ("time", "session", "hashes"))
 
 
-def is_encoded(value: Any) -> bool:
-    """Returns whether a value is text that begins like an object, or like a list of objects."""
-    return isinstance(value, str) and "{" in value and _ENCODED.match(value) is not None
-
-
 def values_in(line: str) -> tuple[list[Any], bool]:
     """Returns the JSON values in a line, and whether a part of it is broken JSON."""
     try:
@@ -183,21 +180,11 @@ def values_in(line: str) -> tuple[list[Any], bool]:
     return objects, failures > 0
 
 
-def _decoded(value: Any) -> Any:
-    """Returns what a text encodes. Any other value stays as it is."""
-    if is_encoded(value):
-        # pandas writes an object into a cell as Python prints it.
-        for decode in (_JSON.decode, ast.literal_eval):
-            with contextlib.suppress(ValueError, SyntaxError, TypeError, RecursionError):
-                return _decoded(decode(value))
-    return value
-
-
 def _flattened(found: Flat, depth: int = _DEPTH_MAX, *, opens_texts: bool = False) -> Flat:
     """Names the fields of nested objects like ``usage.prompt_tokens``."""
     flat: Flat = {}
     for name, given in found.items():
-        value = _decoded(given) if opens_texts and name not in _CHAT_FIELDS else given
+        value = decoded(given) if opens_texts and name not in _CHAT_FIELDS else given
         if isinstance(value, dict) and value and depth:
             inner = _flattened(value, depth - 1, opens_texts=opens_texts)
             flat |= {f"{name}.{key}": one for key, one in inner.items()}

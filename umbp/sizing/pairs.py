@@ -1,6 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Reads a line of ``key=value`` pairs (logfmt), as loggers of Go and Rust write it."""
+"""Reads a line of ``key=value`` pairs (logfmt), as loggers of Go and Rust write it.
 
+The value of a pair, of a field or of a cell may itself be JSON.
+"""
+
+import ast
 import contextlib
 import json
 import re
@@ -22,6 +26,7 @@ _PAIR: Final = re.compile(
     rf"(?<![^\s{{(\[,;|])(?:(?P<key>[\w.@-]+)=(?P<some>Some\()?(?:{'|'.join(_VALUES)})"
     rf'|{_QUOTED}"?)'  # A message in quotes has no pairs of this line.
 )
+_ENCODED: Final = re.compile(r"""\s*"?(\[\s*)?\{\s*\\?["']""")
 _JSON: Final = json.JSONDecoder(strict=False)
 
 
@@ -50,3 +55,18 @@ def pairs_in(line: str) -> tuple[dict[str, Any], bool]:
             except (ValueError, RecursionError):
                 return pairs, True
     return pairs, False
+
+
+def is_encoded(value: Any) -> bool:
+    """Returns whether a value is text that begins like an object, or like a list of objects."""
+    return isinstance(value, str) and "{" in value and _ENCODED.match(value) is not None
+
+
+def decoded(value: Any) -> Any:
+    """Returns what a text encodes. Any other value stays as it is."""
+    if is_encoded(value):
+        # pandas writes an object into a cell as Python prints it.
+        for decode in (_JSON.decode, ast.literal_eval):
+            with contextlib.suppress(ValueError, SyntaxError, TypeError, RecursionError):
+                return decoded(decode(value))
+    return value

@@ -5,19 +5,17 @@ import contextlib
 import heapq
 import os
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import attrs
 import numpy as np
-import xxhash
 
-from umbp.backends.host.limits import memory_limits
 from umbp.errors import ConfigError
-from umbp.options import format_size
-from umbp.sizing.checks import Uncounted, check_entries
-from umbp.sizing.fields import BadLine, Fields, Record, listed, no_length
+from umbp.sizing.checks import check_entries, engine_hits
+from umbp.sizing.entries import DEFAULT_BLOCK_TOKENS, REQUEST_BLOCKS_MIN, Entries
+from umbp.sizing.fields import Fields, no_length
 from umbp.sizing.files import (
     name_of,
     numbering,
@@ -27,9 +25,8 @@ from umbp.sizing.files import (
     without_copies,
 )
 from umbp.sizing.gen_ai import add_cached_tokens, without_agent_spans
-from umbp.sizing.lines import NumberedLine, read_lines
+from umbp.sizing.lines import read_lines
 from umbp.sizing.lives import find_lives
-from umbp.sizing.load_generators import generator_of
 from umbp.sizing.log import (
     BadLog,
     Log,
@@ -41,30 +38,18 @@ from umbp.sizing.log import (
     quiet,
     tracked,
 )
+from umbp.sizing.messages import Prefixes, drop_untrue_messages
 from umbp.sizing.models import of_one_engine
 from umbp.sizing.order import ONE_AFTER_THE_OTHER, by_field, by_line, has_durations
-from umbp.sizing.prefixes import LinePrefix
-from umbp.sizing.records import DAMAGED_PROMPT, NO_REQUEST, Prompt, Records
+from umbp.sizing.records import DAMAGED_JSON, NO_REQUEST
 from umbp.sizing.replicas import find_replicas
 from umbp.sizing.trimming import find_trimmed
 from umbp.sizing.turns import join_turns, time_turns
 from umbp.sizing.units import with_usual_unit
 from umbp.utils.text import one_line
 
-DEFAULT_BLOCK_TOKENS: Final = 64
-
 _BLOCKS_MAX: Final = 2_000_000
-_REQUEST_BLOCKS_MIN: Final = 128
-"""In a log with more than ``_BLOCKS_MAX`` blocks, blocks are joined while the average request keeps
-this many. A hit loses half a block on average, so this costs at most 0.4 % of the tokens."""
-_BLOCK_BYTES: Final = 24
-"""About the memory that a replay takes for each block of each request."""
-
-_MANY_DAMAGED: Final = (
-    "many lines with token ids are damaged, as if a collector of logs had cut the longest prompts; "
-    "raise its limit for a line"
-)
-LESS_MEMORY: Final = "give it a shorter part of the log, or more memory"
+"""A log with more blocks gets larger ones."""
 
 
 def read_log(  # noqa: PLR0913 - keyword-only
@@ -82,11 +67,11 @@ def read_log(  # noqa: PLR0913 - keyword-only
     Raises ``ConfigError`` if the log cannot be replayed. ``Log.notes`` says what was skipped.
 
     Args:
-        path: A file, or "-" for standard input, or the files of one log in any order.
+        path: A file, a folder, "-" for standard input, or the files of one log in any order.
         block_tokens: Tokens in a block, and for each hash of the log. None: the log decides.
-        fields: The log's own names for "time", "input", "output", "session" or "hashes".
-            "cached" lists, with commas, the fields whose tokens "input" leaves out, and "replica"
-            those that name the replica of a request.
+        fields: The log's own names for "time", "input", "output", "session", "hashes" or
+            "messages". "cached" lists, with commas, the fields whose tokens "input" leaves out, and
+            "replica" those that name the replica of a request.
         time_format: How the log writes times, as for ``strptime``, or the unit of its numbers,
             such as "ms". Empty: in any usual way.
         new_tokens_only: Each turn leaves out the prompt and the output of the turn before.
@@ -96,24 +81,32 @@ def read_log(  # noqa: PLR0913 - keyword-only
     known = Fields(fields or {}, notes)
     paths = oldest_first(map(Path, [path] if isinstance(path, str | os.PathLike) else path))
     if not paths:
-        raise ConfigError("name at least one file with a log of requests")
+        raise ConfigError(
+            "found no log; in a folder, umbp reads only files such as *.jsonl and *.log"
+        )
     trimmed = set[int]()
     whole = f"the log of {len(paths)} files" if len(paths) > 1 else name_of(paths[0])
     with _naming(whole, paths):
-        records, uncounted = Records(known, notes), Uncounted()
-        entries, prompts = _entries(
-            _in_files(paths, records, notes, progress),
-            block_tokens or DEFAULT_BLOCK_TOKENS,
-            uncounted,
-            notes,
-        )
+        found = Entries(known, notes, block_tokens, only_model)
+        for file, one in enumerate(paths):
+            with _naming(name_of(one), paths):
+                lines = read_lines(one, notes, numbering(one) if len(paths) > 1 else int)
+                found.read(file, lines, progress)
+        entries, prompts, records = found.entries, found.prompts, found.records
         # vLLM's log may quote JSON, and a prompt in JSON may quote vLLM's log.
         is_vllm = len(prompts) >= max(len(entries), 1)
-        for stray in entries if is_vllm else prompts:
-            notes.skip(stray.number, NO_REQUEST)
-        if not is_vllm and records.spans and not known.seen:
-            raise ConfigError(f"{name_of(paths[0])} {records.spans.advice(paths)}")
-        entries = prompts if is_vllm else _complete(entries, known, records, notes)
+        if is_vllm:
+            entries = prompts
+            found.vllm.finish()
+            # Most of its lines are about other things.
+            del notes.skipped[NO_REQUEST], notes.skipped[DAMAGED_JSON]
+        else:
+            for stray in prompts:
+                notes.skip(stray.number, NO_REQUEST)
+            if records.spans and not known.seen:
+                raise ConfigError(f"{name_of(paths[0])} {records.spans.advice(paths)}")
+            found.check_fields()
+            entries = _complete(entries, known, notes)
         entries = without_agent_spans(entries, notes)
         if not new_tokens_only:
             add_cached_tokens(entries, notes)
@@ -131,17 +124,18 @@ def read_log(  # noqa: PLR0913 - keyword-only
             entries, span = by_field(entries, time_format or known.time_unit, notes, progress)
             span = attrs.evolve(span, has_placed_turns=is_placed)
         if is_vllm:
-            if notes.skipped[DAMAGED_PROMPT] > max(len(entries) / 10, 2):
-                notes.warn_of_misreading(_MANY_DAMAGED)
             entries = of_one_engine(entries, only_model, notes)
             hash_tokens = block_tokens or DEFAULT_BLOCK_TOKENS
         else:
             entries = _without_repeats(entries, notes)
             if not new_tokens_only:
                 entries = of_one_engine(entries, only_model, notes)
+            drop_untrue_messages(entries, notes)
             hash_tokens = block_tokens or _tokens_per_hash(entries, notes)
             trimmed = set() if new_tokens_only else find_trimmed(entries, notes)
-            check_entries(entries, hash_tokens, uncounted, notes, new_tokens_only=new_tokens_only)
+            check_entries(
+                entries, hash_tokens, found.uncounted, notes, new_tokens_only=new_tokens_only
+            )
             if new_tokens_only:
                 join_turns(entries)
                 # Only now, because a prompt also holds the turns that went to another model.
@@ -155,7 +149,7 @@ def read_log(  # noqa: PLR0913 - keyword-only
         elif not span.seconds and replicas.at_once == 1 < replicas.count:
             notes.warn_of_misreading(ONE_AFTER_THE_OTHER)
         step = 1 if block_tokens else _hashes_per_block(entries, hash_tokens)
-        _check_memory(_tokens(entries) // (hash_tokens * step))
+        found.limits.check_memory(_tokens(entries) // (hash_tokens * step))
     builder = _Builder(hash_tokens, step)
     requests = [
         builder.request(entry, is_trimmed=at in trimmed)
@@ -166,7 +160,7 @@ def read_log(  # noqa: PLR0913 - keyword-only
             f"took shorter prompts for side requests in {len(builder.detours):,} places (from line "
             f"{min(builder.detours)}), because a longer conversation goes on after them"
         )
-    log = Log(builder.block_tokens, requests, notes, replicas, span)
+    log = Log(builder.block_tokens, requests, notes, replicas, span, None, engine_hits(entries))
     return attrs.evolve(log, lives=find_lives(log, progress))
 
 
@@ -182,110 +176,8 @@ def _naming(name: str, paths: Sequence[Path]) -> Iterator[None]:
         raise ConfigError(message if len(paths) > 1 else f"{name}, {message}") from error
 
 
-def _in_files(
-    paths: Sequence[Path], records: Records, notes: Notes, progress: Progress
-) -> Iterator[tuple[int, int, Record | Prompt, LinePrefix]]:
-    """Yields each record with the index of its file, and the number and the prefix of its line."""
-    for file, path in enumerate(paths):
-        lines = read_lines(path, notes, numbering(path) if len(paths) > 1 else int)
-        with _naming(name_of(path), paths):
-            yield from ((file, *found) for found in records.read(_with_progress(lines, progress)))
-
-
-def _with_progress(lines: Iterable[NumberedLine], progress: Progress) -> Iterator[NumberedLine]:
-    for count, line in enumerate(lines):
-        if count % 64 == 0:
-            progress(f"reading line {line[0]:,}")
-        yield line
-
-
-def _entries(
-    records: Iterable[tuple[int, int, Record | Prompt, LinePrefix]],
-    block_tokens: int,
-    uncounted: Uncounted,
-    notes: Notes,
-) -> tuple[list[LogEntry], list[LogEntry]]:
-    """Returns the requests in JSON, in pairs or in a table, and those in lines of vLLM."""
-    entries, prompts, opened = [], [], []
-    for file, number, record, prefix in records:
-        if isinstance(record, Prompt):
-            tokens = record.token_ids
-            begins = range(0, len(tokens), block_tokens)
-            keys = _chain(" ".join(tokens[begin : begin + block_tokens]) for begin in begins)
-            entry = LogEntry(number, "", len(tokens), 0, keys, request_id=record.request_id)
-            entry.file, (entry.line_times, entry.pod) = file, prefix
-            # Only here, because the pod in front of a gateway's line is that of the gateway.
-            entry.replica = (("pod", "pod", prefix.pod),) if prefix.pod else ()
-            prompts.append(entry)
-            continue
-        try:
-            line = record.line()
-        except BadLine as reason:
-            notes.skip(number, str(reason))
-        except BadLog as error:
-            raise BadLog(f"line {number}: {error}") from error
-        else:
-            output_tokens = line.output_length if record.columns.positions["output"] else None
-            keys = _chain(line.hash_ids or (), record.scope)
-            rest = line.session_id, record.request_id(), record.delay(), record.model()
-            entries.append(
-                LogEntry(number, line.timestamp, line.input_length, output_tokens, keys, *rest)
-            )
-            if record.columns.replicas:
-                entries[-1].replica = record.replica()
-            entries[-1].file, (entries[-1].line_times, entries[-1].pod) = file, prefix
-            entries[-1].script = record.script()
-            entries[-1].cached_tokens = record.cached_tokens()
-            entries[-1].is_agent_span = record.is_agent_span()
-            opened.append(record.opened)
-            uncounted.observe(line.input_length, record.uncounted())
-    if any(opened) and all(entry.session is None for entry in entries):
-        notes.warn("took the session of each request from the last line before it that names one")
-        for entry, session in zip(entries, opened, strict=True):
-            entry.session = session
-    return entries, prompts
-
-
-def _chain(blocks: Iterable[int | str], scope: int = 0) -> bytes:
-    """Returns a key for each block that depends on all blocks up to it."""
-    key, digest = scope.to_bytes(8, "little") if scope else b"", xxhash.xxh3_64_digest
-    return b"".join(
-        [key := digest(key + str(one).encode(errors="surrogatepass")) for one in blocks]
-    )
-
-
-def _complete(
-    entries: list[LogEntry], known: Fields, records: Records, notes: Notes
-) -> list[LogEntry]:
-    """Checks that the log has the fields for a replay. Returns the requests that have them."""
-    if not known.seen and not records.has_lengths:
-        raise BadLog(records.why_none())
-    if any(entry.session for entry in entries):
-        known.seen.add("session")
-    for field in sorted(known.chosen.keys() - known.seen - {"input"}):
-        raise BadLog(known.missing(field, records.names))
-    for name in sorted(known.unseen_cached):
-        raise BadLog(f"has no field {name!r} for --cached-field; {listed(records.names, 'input')}")
-    for name in sorted(known.unseen_replicas):
-        raise BadLog(f"has no field {name!r} for --replica-field; {listed(records.names)}")
-    if not known.seen & {"session", "hashes"}:
-        if {"local_tokens", "epoch"} <= set(records.names):
-            raise BadLog(
-                "is umbp's log of lookups, which does not show what prompts share; read it with "
-                "umbp explain, and give umbp size the log of a gateway or of vLLM"
-            )
-        if (generator := generator_of(records.names)) and generator.if_no_session:
-            raise BadLog(f"does not show what prompts share; {generator.if_no_session}")
-        opening = (
-            f"; --session-field also takes a field of the line that opens each conversation, and "
-            f"for the first line, {listed(records.first_names)}"
-        )
-        raise BadLog(
-            "has nothing that shows which requests share a prefix, such as session_id or hash_ids; "
-            "name such a field with --session-field or --hashes-field; "
-            + listed(records.names, "session")
-            + opening * bool(records.first_names)
-        )
+def _complete(entries: list[LogEntry], known: Fields, notes: Notes) -> list[LogEntry]:
+    """Returns the requests that have all fields for a replay."""
     if "output" in known.seen:
         for entry in entries:
             if entry.output_length is None:
@@ -320,7 +212,11 @@ def _without_repeats(entries: Sequence[LogEntry], notes: Notes) -> list[LogEntry
 
 def _tokens_per_hash(entries: Sequence[LogEntry], notes: Notes) -> int:
     """Finds out how many tokens a hash covers. The longest prompts vote, as one may be damaged."""
-    hashed = ((len(entry.keys) // 8, entry.input_length) for entry in entries if entry.keys)
+    hashed = (
+        (len(entry.keys) // 8, entry.input_length)
+        for entry in entries
+        if entry.keys and not entry.chars
+    )
     longest = heapq.nlargest(100, hashed)
     if not longest:
         return DEFAULT_BLOCK_TOKENS
@@ -346,18 +242,8 @@ def _tokens(entries: Sequence[LogEntry]) -> int:
 
 
 def _hashes_per_block(entries: Sequence[LogEntry], hash_tokens: int) -> int:
-    blocks_max = max(_BLOCKS_MAX, len(entries) * _REQUEST_BLOCKS_MIN)
+    blocks_max = max(_BLOCKS_MAX, len(entries) * REQUEST_BLOCKS_MIN)
     return max(1, _tokens(entries) // hash_tokens // blocks_max)
-
-
-def _check_memory(blocks: int) -> None:
-    """Beyond the limit of a container, Linux would end the process without a message."""
-    needed, limits = blocks * _BLOCK_BYTES, memory_limits()
-    if limits is not None and needed > limits.available_bytes:
-        raise BadLog(
-            f"needs about {format_size(needed)} of memory, and umbp has "
-            f"{format_size(limits.available_bytes)}; {LESS_MEMORY}"
-        )
 
 
 class _LastTurn(NamedTuple):
@@ -375,6 +261,7 @@ class _Builder:
         self.block_tokens = hash_tokens * hashes_per_block
         self._step = hashes_per_block
         self._new_keys = 0
+        self._prefixes = Prefixes()
         # The conversations of a session, each with shorter prompts than the one that it interrupts.
         self._sessions: dict[int | str, list[_LastTurn]] = {}
         self.detours: list[int] = []
@@ -391,6 +278,8 @@ class _Builder:
         first = self._new_keys
         self._new_keys += kv_tokens // self.block_tokens - len(keys) // 8
         keys += np.arange(first, self._new_keys, dtype=np.int64).tobytes()
+        if entry.chars:
+            self._prefixes.add(entry, keys)
         turns.append(_LastTurn(entry, keys, is_first=before is None))
         packed = PackedKeys(keys)
         return LoggedRequest(entry.input_length, kv_tokens, packed, entry.session, entry.moment)
@@ -416,14 +305,12 @@ class _Builder:
     def _known_keys(self, entry: LogEntry, before: _LastTurn | None) -> bytes:
         """Returns the keys at the start of a prompt that earlier requests may share."""
         size, length = self.block_tokens, entry.input_length
+        if entry.chars:
+            tokens, keys = self._prefixes.shared(entry)
+            return keys[: tokens // size * 8]
         if entry.keys:
             ends = np.frombuffer(entry.keys, np.int64)[self._step - 1 :: self._step]
             return ends[: length // size].tobytes()
         if before is None:
             return b""
-        last, keys, _ = before
-        if length >= last.input_length + (last.output_length or 0):
-            return keys
-        # If the prompt is too short to contain the last output, the chat template has removed
-        # reasoning.
-        return keys[: last.input_length // size * 8]
+        return before.keys[: before.entry.shared_with(entry) // size * 8]

@@ -11,59 +11,49 @@ from typing import Final
 import attrs
 
 from umbp.sizing.fields import NAMES, Fields, Record
-from umbp.sizing.lines import LINE_CHARS_MAX, NumberedLine, too_long
-from umbp.sizing.log import BadLog, Notes
-from umbp.sizing.objects import OBJECT_START, Objects, is_encoded, values_in
-from umbp.sizing.prefixes import PREFIX_CHARS_MAX, LinePrefix, prefix_of
+from umbp.sizing.limits import LINE_CHARS_MAX
+from umbp.sizing.lines import NumberedLine
+from umbp.sizing.log import BadLog, LogEntry, Notes
+from umbp.sizing.objects import OBJECT_START, Objects, values_in
+from umbp.sizing.pairs import is_encoded
+from umbp.sizing.prefixes import LinePrefix, prefix_of
 from umbp.sizing.spans import Spans
+from umbp.sizing.vllm_log import MARKER, VllmLog
 
 NO_REQUEST: Final = "not a request"
-DAMAGED_PROMPT: Final = "the token ids are missing or damaged"
+DAMAGED_JSON: Final = "the JSON is unfinished or damaged"
 
-_VLLM_MARKER: Final = ", prompt_token_ids: "
-_VLLM_PROMPT: Final = re.compile(rf"{_VLLM_MARKER}\[([\d, ]+)\], prompt_embeds shape: ")
-"""With ``--enable-log-requests``, vLLM logs this for each request, after the prompt's text."""
-_VLLM_REQUEST: Final = re.compile(
-    r"(?:Received request|Request) (\S+)(?: details)?: prompt: |prompt: "
-)
 _FIRST_PAIR: Final = re.compile(r"=\S*")
-_VLLM_CUTS: Final = re.compile(r"non-default args: .*'max_log_len': (\d+)")
 
-_DELIMITERS: Final = ",;\t| "
+_DELIMITERS: Final = "\t;,| "
+_SNIFFER: Final = csv.Sniffer()
+_SNIFFER.preferred = list(_DELIMITERS)
 _HEADER_LINES: Final = 100
 """The header of a table must be among this many first lines. Titles may come before it."""
 _SAMPLE_LINES: Final = 20
 
 
-@attrs.frozen
-class Prompt:
-    """A prompt in vLLM's log."""
-
-    token_ids: list[str]
-    request_id: str | None = None
-
-
 class Records:
     """Finds records, and counts the lines that have none."""
 
-    def __init__(self, fields: Fields, notes: Notes) -> None:
+    def __init__(self, fields: Fields, vllm: VllmLog, notes: Notes) -> None:
+        self._vllm = vllm
         self._fields = fields
         self._notes = notes
         self._objects = Objects(fields, notes)
         self._has_found = False
-        self._is_vllm = False
         self._titles: Sequence[str] = ()
         self._last_header: tuple[str, list[str]] | None = None
 
     @property
     def names(self) -> Sequence[str]:
         """The names of fields in the log, for a user who has to choose among them."""
-        return self._objects.names or self._titles
+        return tuple(self._objects.names) or self._titles
 
     @property
     def has_lengths(self) -> bool:
         """Whether some pairs have a prompt's length, although too little else for a request."""
-        return not self._is_vllm and self._fields.has("input", tuple(self._objects.names))
+        return not self._vllm.is_seen and self._fields.has("input", tuple(self._objects.names))
 
     @property
     def first_names(self) -> Sequence[str]:
@@ -75,10 +65,10 @@ class Records:
 
     def read(
         self, lines: Iterator[NumberedLine]
-    ) -> Iterator[tuple[int, Record | Prompt, LinePrefix]]:
+    ) -> Iterator[tuple[int, Record | LogEntry, LinePrefix]]:
         """Yields each record of a file with the number and the prefix of its line."""
         csv.field_size_limit(LINE_CHARS_MAX)
-        (lines,) = itertools.tee(_joined_objects(lines), 1)  # So that ``_header`` can look ahead.
+        (lines,) = itertools.tee(lines, 1)  # So that ``_header`` can look ahead.
         self._has_found = False
         for number, line in lines:
             if not line.strip(" \t,;[]"):
@@ -91,14 +81,19 @@ class Records:
                     self._last_header = header
                     yield from ((*row, LinePrefix()) for row in self._table(rows, *header))
                     return
-            records, text = self._in_line(number, str(line))  # msgspec takes no subclass.
-            if records:
+            try:
+                prompts = self._vllm.read(number, line)
+                # msgspec takes no subclass of str.
+                records, text = self._in_line(number, str(line)) if prompts is None else ((), "")
+            except BadLog as error:
+                raise BadLog(f"line {number}: {error}") from error
+            if found := prompts or records:
                 self._has_found, prefix = True, prefix_of(line, text)
-                yield from ((number, record, prefix) for record in records)
+                yield from ((number, record, prefix) for record in found)
 
     def why_none(self) -> str:
         """Says what a log without records lacks."""
-        if self._is_vllm:
+        if self._vllm.is_seen:
             return (
                 "is vLLM's log, but has no token ids; run vLLM with --enable-log-requests and "
                 "VLLM_LOGGING_LEVEL=DEBUG"
@@ -106,53 +101,28 @@ class Records:
         if self.names:
             return self._fields.missing("input", self.names)
         return "; ".join(
-            ["has no requests", *self._notes.lines(), "docs/request-logs.md lists the formats"]
+            ["has no requests", *self._notes.lines(), "umbp size --help lists the formats"]
         )
 
-    def _in_line(self, number: int, line: str) -> tuple[Sequence[Record | Prompt], str]:
+    def _in_line(self, number: int, line: str) -> tuple[Sequence[Record], str]:
         """Returns the records, and the text that the line's loggers have put around them."""
-        # The last marker, because the prompt's text may contain one.
-        if (marker_at := line.rfind(_VLLM_MARKER)) >= 0:
-            return self._prompt(number, line, marker_at)
         objects, is_broken = values_in(line)
         start = OBJECT_START.search(line)
         before = line[: start.start()] if start else line
-        try:
-            records = self._objects.records(objects)
-            # JSON may be a whole request, or only the value of a pair such as "usage".
-            if "=" in before and not any(map(_names_conversation, records)):
-                pairs, is_cut = self._objects.request_pairs(line)
-                is_broken = is_broken and not pairs
-                if is_cut and not records:
-                    self._notes.skip(number, "a value is unfinished or damaged")
-                    return [], ""
-                if found := self._objects.records(pairs):
-                    first = _FIRST_PAIR.search(before)
-                    records, before = found, before[: first.end() if first else 0]
-        except BadLog as error:
-            raise BadLog(f"line {number}: {error}") from error
-        if is_broken:
-            self._notes.skip(number, "the JSON is unfinished or damaged")
-        elif not records:
-            self._notes.skip(number, NO_REQUEST)
-            self._is_vllm |= "(APIServer pid=" in line or "Received request " in line
-            if cut := _VLLM_CUTS.search(line, 0, 1 << 16):
-                raise BadLog(
-                    f"line {number}: vLLM ran with --max-log-len {cut[1]}, which cuts the prompts "
-                    "in its log; run it without this flag"
-                )
+        records = self._objects.records(objects)
+        # JSON may be a whole request, or only the value of a pair such as "usage".
+        if "=" in before and not any(map(_names_conversation, records)):
+            pairs, is_cut = self._objects.request_pairs(line)
+            is_broken = is_broken and not pairs
+            if is_cut and not records:
+                self._notes.skip(number, "a value is unfinished or damaged")
+                return [], ""
+            if found := self._objects.records(pairs):
+                first = _FIRST_PAIR.search(before)
+                records, before = found, before[: first.end() if first else 0]
+        if is_broken or not records:
+            self._notes.skip(number, DAMAGED_JSON if is_broken else NO_REQUEST)
         return records, before
-
-    def _prompt(self, number: int, line: str, marker_at: int) -> tuple[list[Prompt], str]:
-        found = _VLLM_PROMPT.match(line, marker_at)
-        if not found:
-            self._notes.skip(number, DAMAGED_PROMPT)
-            return [], ""
-        # A time or a pod in the prompt's text must not count. JSON has fields after it, too.
-        request = _VLLM_REQUEST.search(line, 0, min(marker_at, PREFIX_CHARS_MAX))
-        before = line[: request.start() if request else min(marker_at, 100)]
-        after = line[found.end() :] if line.startswith("{") else ""
-        return [Prompt(found[1].split(", "), request[1] if request else None)], after + before
 
     def _continues_table(self, line: str) -> bool:
         """After a rotation, only the oldest file may have the header."""
@@ -164,17 +134,23 @@ class Records:
 
     def _header(self, line: str, rest: Iterator[NumberedLine]) -> tuple[str, list[str]] | None:
         """Returns the delimiter and the names of the columns, if a line is a table's header."""
-        if "{" in line or _VLLM_MARKER in line or len(line) > 1 << 16:
+        if "{" in line or MARKER in line or len(line) > 1 << 16:
             return None
-        for delimiter in _DELIMITERS:
-            names = _cells([line], delimiter) or []
-            if self._fields.is_header(names, least=3 if delimiter == " " else 2):
-                return delimiter, names
-            is_text = delimiter != " " and all(map(str.isprintable, names))
-            if is_text and self._heads_json(names, delimiter, itertools.tee(rest)[1]):
-                return delimiter, names
-            if is_text and sum(map(bool, names)) > max(len(self._titles), 2):
-                self._titles = names
+        try:
+            delimiter = _SNIFFER.sniff(line, _DELIMITERS).delimiter
+        except csv.Error:  # A table may have one column, with JSON in it.
+            delimiter = ","
+        names = _cells([line], delimiter) or []
+        if self._fields.is_header(names, least=3 if delimiter == " " else 2):
+            return delimiter, names
+        if delimiter == " " or not all(map(str.isprintable, names)):
+            return None
+        if self._heads_json(names, delimiter, itertools.tee(rest)[1]):
+            return delimiter, names
+        if len(names) == len(self._titles):
+            self._fields.note_counts(zip(self._titles, names, strict=True))
+        if sum(map(bool, names)) > max(len(self._titles), 2):
+            self._titles = names
         return None
 
     def _heads_json(self, names: list[str], delimiter: str, rest: Iterator[NumberedLine]) -> bool:
@@ -212,32 +188,6 @@ class Records:
 
 def _names_conversation(record: Record) -> bool:
     return bool(record.columns.positions["session"] or record.columns.positions["hashes"])
-
-
-def _joined_objects(lines: Iterable[NumberedLine]) -> Iterator[NumberedLine]:
-    """Makes one line of each JSON object that is indented over several lines, as by ``jq``."""
-    pending: list[NumberedLine] = []
-    margin = size = 0
-    for number, line in lines:
-        text = line.lstrip()
-        indent = len(line) - len(text)
-        if pending and (indent > margin or not text):
-            pending.append((number, line))
-            size += len(line) + 1
-            if size > LINE_CHARS_MAX:
-                raise too_long(pending[0][0])
-        elif pending and text.startswith("}"):
-            yield pending[0][0], "".join(piece for _, piece in pending) + text
-            pending = []
-        else:
-            yield from pending
-            pending = []
-            if text.rstrip() == "{":
-                pending, margin, size = [(number, line)], indent, 0
-            else:
-                yield number, line
-    if pending:  # The file was cut off, but the object may list whole requests.
-        yield pending[0][0], "".join(piece for _, piece in pending)
 
 
 def _rows(

@@ -10,6 +10,7 @@ import attrs
 from umbp.backends.host.amd_driver import LIFT_LIMIT
 from umbp.doctor.paying_rate import PayingRate
 from umbp.options import format_size
+from umbp.sizing.checks import check_hits
 from umbp.sizing.deployment import DriverLimit
 from umbp.sizing.disk_speed import (
     WRITE_OPTION,
@@ -98,6 +99,8 @@ class SizeReport:
             name: {size: forecast.hits(size, name) for size in (*sorted({0, own, *sizes}), None)}
             for name in forecast.routings
         }
+        found = max(one.found for one in (self._best, *(r[None] for r in self._routings.values())))
+        check_hits(self._log, self._best.on_gpu, found)
         self._finer = self._with_finer_unit()
         self._disk_pool = own or self._enough or max(sizes, default=1)
         self._disks = {size: forecast.disk_hits(size, self._disk_pool) for size in self._disks}

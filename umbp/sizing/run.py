@@ -2,6 +2,8 @@
 """Runs ``umbp size``: reads the log, replays it for the deployment, and warns on the way."""
 
 import contextlib
+import functools
+import os
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Sequence
@@ -17,7 +19,7 @@ from umbp.doctor.model_sizes import UnsupportedModel, model_sizes
 from umbp.doctor.paying_rate import paying_rate
 from umbp.doctor.plan import EnginePlan
 from umbp.errors import ConfigError
-from umbp.model_config import UnknownSize
+from umbp.model_config import UnknownSize, config_path
 from umbp.sizing.deployment import (
     count_engines,
     driver_limit,
@@ -30,8 +32,8 @@ from umbp.sizing.deployment import (
 from umbp.sizing.disk_limits import DiskLimits
 from umbp.sizing.disk_speed import READ_FLAG, WRITE_OPTION
 from umbp.sizing.forecast import Forecast
+from umbp.sizing.limits import LESS_MEMORY
 from umbp.sizing.log import Log, Progress
-from umbp.sizing.reader import LESS_MEMORY
 from umbp.sizing.report import SizeQuestion, SizeReport
 from umbp.utils.console import progress_line, say
 
@@ -70,14 +72,18 @@ def run_size(plan: EnginePlan, flags: SizeFlags, read_log: Callable[[Progress], 
     if (disks or disk == AUTO_DISK) and not write_rate:
         raise ConfigError(f"--disk {disk}: backend {plan.backend_name} has no disk; omit the flag")
     has_disk = bool(disks or disk_bytes) or disk == AUTO_DISK
-    kv, warnings = _kv_sizes(plan, flags.token_bytes, flags.state_bytes)
+    ask = functools.partial(_kv_sizes, plan, flags.token_bytes, flags.state_bytes)
+    # vLLM takes long to answer, so the log comes first, unless the model is sure to be refused.
+    if not (plan.model and os.path.isfile(config_path(plan.model))):
+        ask()
+    with _long_work(flags.log_files) as progress:
+        log = read_log(progress)
+    kv, warnings = ask()
     warnings += flags.warnings
     if read_rate and not has_disk:
         warnings.append(f"{READ_FLAG} has no effect without a disk; see --disk")
     if flags.exact and kv.state_bytes:
         warnings.append(f"--exact has no effect for a model with {kv.state_name}")
-    with _long_work(flags.log_files) as progress:
-        log = read_log(progress)
     log.notes.warnings.extend(plan.file.misspelt_flags() + warnings)
     count = count_engines(plan, log, flags.replicas)
     warn_of_hosts(plan, log, count.engines)

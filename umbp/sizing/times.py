@@ -1,16 +1,15 @@
 # SPDX-License-Identifier: Apache-2.0
 """Reads the times of a log, however they are spelled.
 
-The order matters most. So a spelling with two meanings, such as 01/02/2026, is refused only if both
-meanings fit the whole log and give different orders.
+A spelling with two meanings, such as 01/02/2026, is refused if the result depends on the meaning.
 """
 
+import contextlib
 import functools
 import heapq
 import itertools
 import math
 import re
-import unicodedata
 from collections import Counter
 from collections.abc import Callable, Sequence
 from datetime import datetime, timezone
@@ -38,18 +37,19 @@ ZONE_HOURS: Final = {
     **{"AEST": 10, "AEDT": 11},
 }
 _SHORT_DATE: Final = re.compile(r"(?<![\d/.:-])(\d\d?)([/.-])(\d\d?)\2(\d{4}|\d\d)(?!\d)")
-_WEB_SERVER: Final = re.compile(r"(/\d{4}):")
-"""Web servers write 25/Dec/2026:10:00:00."""
 _CLOCK: Final = re.compile(r"\d+:[\d:.,]+")
-_FAST_SPELLINGS: Final = (
-    (re.compile(r"^(?=(0\d|1[0-2])-\d\d \d\d:)"), f"{_UNSET.year}-"),  # vLLM's
-    (re.compile(r"^(\d{4})/(\d\d)/"), r"\1-\2-"),  # Go's
-    (re.compile(r"(?<=[+-]\d{4}) [A-Z]+ m=\S+$|(?<=[+-]\d{4}) [A-Z]+$"), ""),  # Go's time.Time
-)
-"""Makes ISO 8601 of common spellings."""
 _POINTS_IN_THOUSANDS: Final = re.compile(r"0|[1-9]\d{0,2}(\.\d{3})*")
 _STRAYS_MAX: Final = 0.01
 """If fewer times than this share, or only one, are of another kind, their lines are damaged."""
+
+
+class _Words(parser.parserinfo):
+    """What else may stand between the parts of a date, as in the logs of nginx, Kibana and Go."""
+
+    JUMP = [*parser.parserinfo.JUMP, *":@[]_", "UTC", *ZONE_HOURS]  # noqa: RUF012
+
+
+_PARSER: Final = parser.parser(_Words())
 
 
 class _Time(NamedTuple):
@@ -76,9 +76,8 @@ def read_times(
     unit_s = UNITS_S.get(time_format)
     time_format = "" if time_format in UNITS_S else time_format
     texts = list({stamp.strip(): None for _, stamp in stamps if isinstance(stamp, str)})
-    readings = [
-        _read_all(stamps, reading, unit_s, progress) for reading in _readings(texts, time_format)
-    ]
+    ways = _readings(texts, time_format, stamps)
+    readings = [_read_all(stamps, reading, unit_s, progress) for reading in ways]
     times, *rivals = (found for found in readings if len(found) == max(map(len, readings)))
     if len(times) * 2 < len(stamps):
         number, stamp = next(pair for index, pair in enumerate(stamps) if index not in times)
@@ -102,7 +101,9 @@ def read_times(
     return Times(values, unit_s if kind == _NUMBER else 1, lacks_date=kind == _NO_DATE)
 
 
-def _readings(texts: Sequence[str], time_format: str) -> list[_Reading]:
+def _readings(
+    texts: Sequence[str], time_format: str, stamps: Sequence[tuple[int, float | str]]
+) -> list[_Reading]:
     """Returns the ways in which these times may be meant."""
     if time_format:
         has_day = re.search("%[djcx]", time_format) is not None
@@ -114,20 +115,29 @@ def _readings(texts: Sequence[str], time_format: str) -> list[_Reading]:
                 datetime.strptime(year + text, code + time_format), has_day=has_day
             )
         ]
-    if short := next(filter(None, map(_SHORT_DATE.search, texts)), None):
-        orders = ["dmy"] if short[2] == "." else ["dmy", "mdy"]
-        # With a year of two digits, every order may fit. A log does not cover several years.
-        if len(short[4]) == 2:
-            dates = list(filter(None, map(_SHORT_DATE.search, texts)))
-            first, last = ({int(date[part]) for date in dates} for part in (1, 4))
-            if max(first) - min(first) <= 1:
-                orders = ["ymd"] if max(last) - min(last) > 1 else [*orders, "ymd"]
-        return [functools.partial(_read, order=order) for order in orders]
+    if any(map(_SHORT_DATE.search, texts)):
+        return [functools.partial(_read, is_day_first=_is_day_first(texts, stamps))]
     if any(re.fullmatch(r"[\d.]+,\d+", text) for text in texts):
         return [_read_with_thousands, _read_with_decimal_comma]
     if "." in "".join(texts) and all(map(_POINTS_IN_THOUSANDS.fullmatch, texts)):
         return [_read, _read_with_decimal_comma]
     return [_read]
+
+
+def _is_day_first(texts: Sequence[str], stamps: Sequence[tuple[int, float | str]]) -> bool:
+    """Raises ``BadLog`` if short dates can be read in two ways, and are of several days."""
+    found = [_SHORT_DATE.search(text) for text in texts if re.search(r"\d", text)]
+    firsts, marks, seconds, years = ({one[at] for one in found if one} for at in range(1, 5))
+    has_day_first = max(map(int, firsts)) > 12 or marks == {"."}
+    is_one_day = len({one and one[0] for one in found}) == 1
+    is_year_last = len(years) == 1 or len(min(years)) == 4
+    if is_one_day or (is_year_last and has_day_first != (max(map(int, seconds)) > 12)):
+        return has_day_first
+    number, stamp = next(pair for pair in stamps if _SHORT_DATE.search(str(pair[1])))
+    raise BadLog(
+        f"line {number}: in {stamp!r}, the day or the month may come first; say which with "
+        "--time-format, such as '%d/%m/%Y %H:%M' or '%m/%d/%Y %H:%M'"
+    )
 
 
 def _read_all(
@@ -162,28 +172,16 @@ def _unix_s(number: float, unit_s: float | None) -> float:
     return next((number / unit for unit in (1, 1e3, 1e6, 1e9) if first <= number / unit < last), 0)
 
 
-def _read(text: str, order: str = "dmy") -> _Time:
-    text = unicodedata.normalize("NFKC", text).strip("[]'\"=").replace(" @ ", " ")
+def _read(text: str, *, is_day_first: bool = False) -> _Time:
     if len(text) > 100 or not re.search(r"\d", text):
         raise ValueError(text)
-    if short := _SHORT_DATE.search(text):
-        parts = dict(zip(order, map(int, short.group(1, 3, 4)), strict=True))
-        date = datetime(parts["y"] + 2000 * (parts["y"] < 100), parts["m"], parts["d"]).date()
-        text = text.replace(short[0], date.isoformat())
     if ":" not in text:
-        for convert in (float, parse_number):
-            try:
-                return _Time(float(convert(text.removesuffix("s"))), _NUMBER)
-            except ValueError:
-                continue
-    for spelling, iso in _FAST_SPELLINGS:
-        text = spelling.sub(iso, text)
-    try:
-        # Fifty times as fast as dateutil.
-        return _of_date(datetime.fromisoformat(text.replace("Z", "+00:00")))
-    except ValueError:
-        date = parser.parse(_WEB_SERVER.sub(r"\1 ", text), default=_UNSET, tzinfos=_zone)
-        return _of_date(date, has_day=date.date() != _UNSET.date() or "31" in _CLOCK.sub("", text))
+        with contextlib.suppress(ValueError):
+            return _Time(float(parse_number(text.removesuffix("s"))), _NUMBER)
+    # With dayfirst, dateutil would also turn ISO 8601 around. Go adds a second clock as "m=".
+    dayfirst = is_day_first and _SHORT_DATE.search(text) is not None
+    date = _PARSER.parse(text.partition(" m=")[0], _UNSET, tzinfos=_zone, dayfirst=dayfirst)
+    return _of_date(date, has_day=date.date() != _UNSET.date() or "31" in _CLOCK.sub("", text))
 
 
 def _read_with_thousands(text: str) -> _Time:
@@ -252,11 +250,6 @@ def _refuse_midnight(values: dict[int, float], stamps: Sequence[tuple[int, float
 
 
 def _ambiguous(number: int, stamp: float | str) -> BadLog:
-    if _SHORT_DATE.search(str(stamp)):
-        return BadLog(
-            f"line {number}: in {stamp!r}, the day or the month may come first; say which with "
-            "--time-format, such as '%d/%m/%Y %H:%M' or '%m/%d/%Y %H:%M'"
-        )
     return BadLog(
         f"line {number}: the place of the time {stamp!r} depends on whether commas or points mark "
         "thousands or decimals; write times without commas, and with points only for decimals"

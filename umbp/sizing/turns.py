@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from umbp.sizing.fields import REQUEST_TOKENS_MAX
+from umbp.sizing.limits import REQUEST_TOKENS_MAX
 from umbp.sizing.log import BadLog, LogEntry
 
 IF_NEW_TOKENS: Final = "if turns hold only their new tokens, give --new-tokens-only"
@@ -49,7 +49,7 @@ def join_turns(entries: Sequence[LogEntry]) -> None:
         raise BadLog("has no conversations for --new-tokens-only; see --session-field")
     for before, turn in later_turns(entries):
         turn.input_length += before.input_length + (before.output_length or 0)
-        turn.keys = b""  # These hashes do not begin where the prompt does.
+        turn.keys = turn.chars = b""  # These hashes do not begin where the prompt does.
         if turn.input_length > REQUEST_TOKENS_MAX:
             raise BadLog(
                 f"line {turn.number}: the turns add up to {turn.input_length:,} tokens; if they "

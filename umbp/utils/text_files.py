@@ -9,12 +9,6 @@ from typing import Final
 _BYTES_MAX: Final = 16 << 20
 
 
-def encoding_of(head: bytes) -> str:
-    """Returns UTF-8, UTF-16 or UTF-32, for a file that begins with a byte order mark or ASCII."""
-    # A log that was truncated while a program wrote to it begins with zeros.
-    return "utf-8" if head.startswith(bytes(4)) else json.detect_encoding(head[:4])
-
-
 def read_settings(path: Path) -> tuple[str, str]:
     """Returns the text of a small file, and its encoding. Raises ``ValueError`` with the reason."""
     try:
@@ -24,7 +18,7 @@ def read_settings(path: Path) -> tuple[str, str]:
         raise ValueError(error.strerror) from error
     if len(data) > _BYTES_MAX:
         raise ValueError(f"larger than {_BYTES_MAX >> 20} MiB")
-    encoding = encoding_of(data)
+    encoding = json.detect_encoding(data)
     try:
         return data.decode(encoding), encoding
     except UnicodeDecodeError as error:

@@ -142,6 +142,35 @@ def test_cached_tokens_that_the_prompt_includes_raise_no_doubt(size):
     assert size(json_lines(rows(lengths))) == (size(json_lines(whole()))[0], "")
 
 
+def with_hits(hits, session=lambda row: row["session_id"]):
+    found = rows(
+        lambda old, new: {"input_length": old + new, "usage": {"cached_tokens": hits(old)}}
+    )
+    return json_lines(row | {"session_id": session(row)} for row in found)
+
+
+def test_the_replay_must_agree_with_the_engines_own_hits(size):
+    def doubts(text, gpu_tokens):
+        return " ".join(size(text, "--gpu-tokens", str(gpu_tokens))[0]["misreadings"])
+
+    invented = with_hits(
+        int, lambda row: row["timestamp"] if row["session_id"] > "c2" else row["session_id"]
+    )
+    assert "but the replay finds at most" in doubts(invented, 0)
+    assert "on the GPU alone" in doubts(with_hits(lambda _: 0), 10**6)
+    for hits, gpu_tokens in ((int, 0), (int, 10**6), (lambda _: 0, 0), (lambda _: None, 10**6)):
+        assert not doubts(with_hits(hits), gpu_tokens)
+
+
+def test_a_log_is_refused_before_vllm_is_asked_and_a_missing_model_before_the_log_is_read(
+    size, tmp_path, monkeypatch
+):
+    assert "cannot tell the KV size" in size("", model=("--model", str(tmp_path)))[1]
+    (tmp_path / "config.json").write_text("{}")
+    monkeypatch.setattr("umbp.sizing.run.model_sizes", lambda *_: pytest.fail("asked vLLM"))
+    assert "has no requests" in size("", model=("--model", str(tmp_path)))[1]
+
+
 def test_a_misspelt_cached_field_is_refused(size):
     found, messages = size(MISREAD["prefix"], "--cached-field", "prefix_len,prefx")
     assert found is None

@@ -4,14 +4,12 @@
 import csv
 import io
 import json
-import types
 
 import pytest
 from request_logs import REPLAYED, REPLAYED_PROMPTS, ROWS, hashed_rows, json_lines, replayed
 
 from umbp import sizing
 from umbp.errors import ConfigError
-from umbp.sizing import reader
 
 LENGTHS = ("input_length", "output_length")
 
@@ -174,7 +172,79 @@ def test_a_conversation_goes_on_after_side_requests(read, lengths, shared, line)
     assert [f"from line {line})" in note for note in notes] == [True] * bool(line)
 
 
-def test_a_log_that_cannot_fit_into_memory_is_refused_early(read, monkeypatch):
-    monkeypatch.setattr(reader, "memory_limits", lambda: types.SimpleNamespace(available_bytes=999))
-    with pytest.raises(ConfigError, match="of memory, and umbp has 999 bytes; give it a shorter"):
-        read(json_lines())
+@pytest.mark.parametrize("write", [json_lines, quoted_table])
+def test_what_litellm_answers_from_its_own_cache_is_no_request(read, write):
+    rows = [{"startTime": row["timestamp"], **without(row, "timestamp")} for row in ROWS]
+    hits = [row | {"cache_hit": True} for row in rows[:2]]
+    log = read(write([row | {"cache_hit": None} for row in rows] + hits))
+    assert (replayed(log), log.notes.skipped.total()) == (REPLAYED, 2)
+    assert replayed(read(write([row | {"cache_hit": True} for row in ROWS]))) == REPLAYED
+
+
+def test_openrouter_names_its_models(read):
+    rows = [row | {"model_permaslug": f"model-{at % 3}"} for at, row in enumerate(ROWS)]
+    assert "the log has 3 models" in read(quoted_table(rows)).notes.misreadings[0]
+
+
+def with_cached(shares, *, is_included, **others):
+    cached = [int(row["input_length"] * shares[at // 3]) for at, row in enumerate(ROWS)]
+    return json_lines(
+        without(row, "input_length")
+        | {"input_tokens": row["input_length"] - count * (not is_included), **others}
+        | {"cache_read_input_tokens": count // 2, "cache_creation_input_tokens": -(-count // 2)}
+        for row, count in zip(ROWS, cached, strict=True)
+    )
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        with_cached((0, 0.6, 0.7), is_included=True),
+        with_cached((1, 1, 1), is_included=True),
+        with_cached((0, 0.2, 0.2), is_included=True, total_tokens=1),
+        with_cached((0, 0.6, 0.7), is_included=False),
+        with_cached((0, 0.6, 0.7), is_included=False, total_tokens=1),
+        with_cached((0.2, 0.2, 0.1), is_included=False),
+    ],
+    ids=range(6),
+)
+def test_cached_tokens_with_anthropics_names_count_once(read, text):
+    log = read(text)
+    assert (replayed(log), log.notes.misreadings) == (REPLAYED, [])
+
+
+def of_codex(repeats):
+    events = []
+    for first in range(3):
+        events.append({"type": "session_meta", "payload": {"id": first}})
+        total = {"input_tokens": 0, "output_tokens": 0}
+        for at, _, length, answer in map(dict.values, ROWS[first::3]):
+            last = {"input_tokens": length, "output_tokens": answer}
+            total = {name: total[name] + last[name] for name in last}
+            info = {"total_token_usage": total, "last_token_usage": last}
+            for later, one in enumerate([None, *[info] * repeats], -1):
+                events.append(
+                    {"timestamp": at + later, "type": "event_msg", "payload": {"info": one}}
+                )
+    return json_lines(events)
+
+
+@pytest.mark.parametrize("repeats", [1, 3])
+def test_codex_has_a_request_wherever_its_sums_grow(read, repeats):
+    log = read(of_codex(repeats), fields={"session": "payload.id"})
+    assert (replayed(log), log.notes.misreadings) == (REPLAYED, [])
+    assert not any("request ids" in warning for warning in log.notes.warnings)
+
+
+def test_a_running_sum_is_a_doubtful_length(read):
+    fields = {"session": "payload.id", "input": "payload.info.total_token_usage.input_tokens"}
+    assert "seems to sum up" in read(of_codex(1), fields=fields).notes.misreadings[0]
+
+
+@pytest.mark.parametrize("write", [json_lines, quoted_table])
+def test_a_refusal_lists_the_fields_with_whole_numbers_first(read, write):
+    texts = {f"prompt_token_{at}": "a" for at in range(60)}
+    rows = [texts | {"the_size_of_what_was_asked": 1200}] * 2
+    wider = json_lines([{f"colour_{at}": "red" for at in range(99)}]) * (write is json_lines)
+    with pytest.raises(ConfigError, match="its fields are the_size_of_what_was_asked, "):
+        read(write(rows) + wider)

@@ -30,6 +30,11 @@ from umbp import sizing
 from umbp.errors import ConfigError
 from umbp.sizing import lines, reader
 
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
 FORMATS = {
     "json": (json_lines(), REPLAYED),
     "csv": (table(), REPLAYED),
@@ -79,8 +84,7 @@ SAVED = {
     "gzip": lambda text: gzip.compress(text.encode()),
     "bzip2": lambda text: bz2.compress(text.encode()),
     "xz": lambda text: lzma.compress(text.encode()),
-    "zstd": lambda text: lines.zstd.compress(text.encode()),
-    "zip": zipped,
+    "zstd": lambda text: zstd.compress(text.encode()),
     "docker": lambda text: in_docker(text).encode(),
     "containerd": lambda text: in_containerd(text).encode(),
 }
@@ -111,6 +115,11 @@ ORDINARY = {
     "newest first": json_lines(changed("timestamp", lambda at: at // 20)[::-1]),
     "joined tables": table(ROWS[:4]) + table([dict(reversed(row.items())) for row in ROWS[4:]]),
     "cell of two lines": table([row | {"prompt": '"a,\n""b"""'} for row in ROWS]),
+    "comma in a name": table(delimiter=";").replace("input_length", "Input length (tokens, all)"),
+    "psql": table(delimiter=" | "),
+    "spaces": table(delimiter=" "),
+    "one day": at_times("{:%m/%d/%Y %H:%M}".format, datetime(2026, 1, 2), hours=0.5),
+    "day first, with points": at_times("{:%d.%m.%Y %H:%M}".format, datetime(2026, 1, 2)),
     "capitals": table().replace("input_length", "Input Length (tokens)"),
     "openai": json_lines(
         {
@@ -183,9 +192,6 @@ def test_an_ordinary_log_gives_the_result_of_the_clean_one(read, kind):
         ("pairs", "msg=listening port=80", "not a request"),
         ("pairs", "msg=" * 5000, "not a request"),
         ("json", "INFO totals input_tokens=900 output_tokens=5", "not a request"),
-        ("vllm", "INFO 03-09 09:15:00 [a.py:1] session=a prompt_len=5", "not a request"),
-        ("vllm", "{'note': 1}", "not a request"),
-        ("vllm", json.dumps(ROWS[0]), "not a request"),
         ("vllm", vllm_log()[:300], "missing or damaged"),
     ],
     ids=lambda value: value[:30],
@@ -216,9 +222,52 @@ def test_an_id_that_is_no_conversation_gets_a_warning(read):
 
 
 def test_a_compressed_file_that_is_still_written_is_read_up_to_its_end(read):
-    log = read(gzip.compress(json_lines().encode())[:-8])
-    assert replayed(log) == REPLAYED
-    assert log.notes.lines() == ["the compressed file is cut off after line 9"]
+    rows = [ROWS[0] | {"session_id": f"{at // 2}".ljust(1000, "a")} for at in range(2000)]
+    log = read(gzip.compress(json_lines(rows).encode())[:-100])
+    assert 1400 < len(log.requests) < 2000
+    assert f"the compressed file is cut off after line {len(log.requests)}" in log.notes.lines()
+
+
+def test_a_table_may_have_a_title_and_empty_rows(read):
+    log = read("Requests, December\n,,,\n\n" + table().replace("\n", "\n,,,\n"))
+    assert (replayed(log), log.notes.skipped) == (REPLAYED, {"not a request": 1})
+
+
+def test_an_archive_may_have_the_log_beside_what_macos_adds(read):
+    assert replayed(read(zipped(table(), ["a/", "a/log.csv", "__MACOSX/a/._log.csv"]))) == REPLAYED
+
+
+def test_zstd_may_begin_with_a_skippable_frame_and_have_a_long_window(tmp_path):
+    packer = zstd.ZstdCompressor(options={zstd.CompressionParameter.window_log: 28})
+    frame = packer.compress(table().encode()) + packer.flush()
+    (tmp_path / "log.zst").write_bytes(b"\x50\x2a\x4d\x18" + bytes(4) + frame)
+    assert replayed(sizing.read_log(tmp_path / "log.zst")) == REPLAYED
+
+
+def test_parquet_is_read_with_its_extra(tmp_path, monkeypatch):
+    duckdb, path = pytest.importorskip("duckdb"), tmp_path / "observations.parquet"
+    (tmp_path / "rows.json").write_text(json_lines(), encoding="utf-8")
+    duckdb.sql(
+        "select to_timestamp(1796288400 + timestamp) as start_time, session_id, "
+        "map {'input': input_length, 'output': output_length} as usage_details "
+        f"from '{tmp_path}/rows.json' order by session_id"
+    ).write_parquet(str(path))
+    log = sizing.read_log(path)
+    assert (replayed(log), log.span_s) == (REPLAYED, 32)
+    monkeypatch.setitem(sys.modules, "duckdb", None)
+    with pytest.raises(ConfigError, match="pip install duckdb"):
+        sizing.read_log(path)
+
+
+def test_the_other_lines_of_vllm_cause_no_warning(read):
+    others = ["INFO 03-09 09:15:00 [a.py:1] session=a prompt_len=5", '{"a": ', json.dumps(ROWS[0])]
+    log = read("\n".join([*others, vllm_log()]))
+    assert (replayed(log), log.notes.lines()) == (REPLAYED_PROMPTS, [])
+
+
+def test_many_lengths_that_cannot_be_read_make_the_result_doubtful(read):
+    rows = [*ROWS, *changed("input_length", "{} tokens".format)]
+    assert "prompt is not a number" in read(table(rows)).notes.misreadings[0]
 
 
 UNCLEAR_DAYS = json_lines(changed("timestamp", lambda at: f"0{9 - at // 4}/0{1 + at // 4}/2026"))
@@ -240,9 +289,17 @@ REFUSED = {
     "1.23457E.17 was rounded": table(changed("session_id", lambda _: "1.23457E+17")),
     "choose one with --input-field": '{"prompt_tokens": 5, "input_tokens": 6}',
     "line 1: the output has 1000000000000 tokens": json.dumps(ROWS[0] | {"output_length": 1e12}),
-    "Parquet": b"PAR1\0\0",
-    "workbook": zipped("", ["[Content_Types].xml"]),
-    "cannot be read: CRC": gzip.compress(table().encode())[:-8] + bytes(8),
+    "not text.* Parquet": b"PAR1\x15\0\x15",
+    "not text; unpack an archive": b"log.csv".ljust(512, b"\0")[:-9]
+    + b"ustar\0"
+    + table().encode(),
+    "workbook": zipped("", ["[Content_Types].xml", "xl/workbook.xml"]),
+    "in '26/02/01 01:00', the day or": at_times("{:%y/%m/%d %H:%M}".format),
+    "in '01/03/2026', the day or the month": json_lines(
+        changed("timestamp", lambda at: f"01/0{3 + at // 20}/2026")
+    ),
+    "'3 Mai 2026 10:00' cannot be read": table(changed("timestamp", lambda _: "3 Mai 2026 10:00")),
+    "cannot be read: CRC.*; try to unpack": gzip.compress(table().encode())[:-8] + bytes(8),
 }
 
 
@@ -283,7 +340,7 @@ def test_one_wrong_length_does_not_change_the_size_of_all_blocks(read):
 @pytest.mark.parametrize("kind", ["json", "hashes", "vllm"])
 def test_a_large_log_gets_larger_blocks_with_the_same_prefixes(read, monkeypatch, kind):
     monkeypatch.setattr(reader, "_BLOCKS_MAX", 1)
-    monkeypatch.setattr(reader, "_REQUEST_BLOCKS_MIN", 6)
+    monkeypatch.setattr(reader, "REQUEST_BLOCKS_MIN", 6)
     text, expected = FORMATS[kind]
     assert replayed(read(text)) == [(tokens, shared // 256 * 256) for tokens, shared in expected]
 

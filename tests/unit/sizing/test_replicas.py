@@ -28,9 +28,7 @@ LOGS = {
     "gateway's pods": table(named(lambda one: {"pod": one % 2, "upstream_addr": f"h{one}:80"})),
     "one value first": table(named(lambda one: {"replica": "all", "pod": one, "engine": "vllm"})),
     "pod and rank": table(named(lambda one: {"pod": one // 2, "engine": one % 2})),
-    "spellings": json_lines(
-        with_values([0, 1, "B", "0.0", 1.0, " \x1b[31mb\0", "'0", '="01"', "b"])
-    ),
+    "spellings": json_lines(with_values([0, 1, "B", "0.0", 1.0, " \x1b[31mb\0", "+0", "01", "b"])),
     "retries": json_lines(with_values(["a:1", "b:1", "c:1"] * 2 + ["c:1, a:1", "b:1", "c:1"])),
     "kubectl": "".join(
         f"[pod/vllm-{one}/vllm] {line}\n"

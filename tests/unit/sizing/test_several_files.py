@@ -112,7 +112,7 @@ def test_files_of_the_same_time_may_be_those_of_replicas(write):
 @pytest.mark.parametrize(
     ("other", "message"),
     [
-        ("PAR1", "^a is a Parquet file"),
+        ("PAR1\0\1", "^a is not text"),
         ('{"prompt_tokens": 5, "input_tokens": 6}', "^line 1 of a: the fields"),
         (None, "^a cannot be read: No such file"),
     ],
@@ -121,3 +121,14 @@ def test_a_refusal_names_its_file(write, other, message):
     write({"b": json_lines()} | ({"a": other} if other else {}))
     with pytest.raises(ConfigError, match=message):
         sizing.read_log(["a", "b"])
+
+
+def test_a_folder_stands_for_the_logs_below_it(write, tmp_path):
+    (tmp_path / "projects/a/subagents").mkdir(parents=True)
+    write({"projects/a/1.jsonl": json_lines(ROWS[:4]), "projects/a/shot.png": "PNG\0\1"})
+    write({"projects/a/subagents/2.jsonl.gz": json_lines(ROWS[4:]), "projects/._1.jsonl": "a\0b"})
+    log = sizing.read_log("projects")
+    assert (replayed(log), log.notes.lines()) == (REPLAYED, [])
+    (tmp_path / "empty").mkdir()
+    with pytest.raises(ConfigError, match="found no log; in a folder"):
+        sizing.read_log("empty")
