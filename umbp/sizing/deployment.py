@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Reads the deployment for ``umbp size`` from the engine's configuration and from the log."""
 
+import sys
 from typing import NamedTuple
 
 import attrs
@@ -11,6 +12,8 @@ from umbp.backends.host.options import PoolOptions
 from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.doctor.plan import EnginePlan
+from umbp.errors import ConfigError
+from umbp.options import format_size
 from umbp.sizing.fleet import Eviction
 from umbp.sizing.forecast import DISTRIBUTED, SHARED, Deployment
 from umbp.sizing.log import Lives, Log, ReplicaField
@@ -102,7 +105,9 @@ def pool_option(plan: EnginePlan, name: str) -> int:
     """Returns a size or a rate, or 0. An engine that only joins a server has the server's."""
     options = plan.works.backend_options
     server = options.server_settings() if isinstance(options, SharedOptions) else None
-    return getattr(server or options, name, None) or 0
+    if (value := getattr(server or options, name, None) or 0) > sys.maxsize:
+        raise ConfigError(f"option {name} is more than {format_size(sys.maxsize)}; correct it")
+    return value
 
 
 def joins_server(plan: EnginePlan) -> bool:

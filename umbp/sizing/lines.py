@@ -179,7 +179,7 @@ def _container_piece(line: str) -> tuple[str, str, str, bool] | None:
     """Returns (stream, time, text, whether it ends a line), or None if it is no container's."""
     if found := _CRI.match(line):
         return found[2], found[1], line[found.end() :], found[3] == "F"
-    if '"log"' in line:
+    if line.startswith("{") and '"log"' in line:
         with contextlib.suppress(msgspec.MsgspecError, RecursionError, UnicodeError):
             docker = msgspec.json.decode(line, type=_DockerLine)
             # Collectors of logs keep this form, but drop the line ends.

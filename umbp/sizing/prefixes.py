@@ -59,5 +59,9 @@ def prefix_of(line: str, text: str) -> LinePrefix:
     for found in _DATED.finditer(text):
         klog = found["month"] and f"{found['month']}-{found['rest']}"
         times.append(found["unix"] or klog or found[0])
-    pod = next((one[one.lastindex or 0] for one in _POD.finditer(text)), "")
-    return LinePrefix(tuple(times or _UNDATED.findall(text)[:1]), sys.intern(pod))
+    return LinePrefix(tuple(times or _UNDATED.findall(text)[:1]), pod_in(text))
+
+
+def pod_in(text: str) -> str:
+    found = _POD.search(without_colours(text))
+    return sys.intern(found[found.lastindex or 0]) if found else ""

@@ -16,13 +16,13 @@ import numpy as np
 
 from umbp.sizing.log import BadLog, LogEntry, Notes, chained, digest
 from umbp.sizing.messages import is_medium
-from umbp.sizing.prefixes import PREFIX_CHARS_MAX, prefix_of
+from umbp.sizing.prefixes import PREFIX_CHARS_MAX, pod_in, prefix_of
 
 MARKER: Final = ", prompt_token_ids: "
 """With ``--enable-log-requests``, vLLM logs this for each request, after the prompt's text."""
 
 _DAMAGED: Final = "the token ids are missing or damaged"
-_IDS: Final = re.compile(rf"{MARKER}\[([0-9, ]+)\], prompt_embeds shape: ")
+_END: Final = "], prompt_embeds shape: "
 _START: Final = re.compile(
     r"(?:Received request|Request) (\S+)(?:(?: details)?: prompt: |( JSON body: ))|prompt: "
 )
@@ -46,7 +46,7 @@ class _Body(NamedTuple):
 class _Prompt(NamedTuple):
     entry: LogEntry
     runs: tuple[int, ...]  # The blocks in which a repeated token begins.
-    may_have_media: bool
+    lacks_body: bool  # It seems to have images, and no body has come before it.
     bodies: tuple[_Body, ...]  # The last ones that its process has logged before it.
 
 
@@ -88,18 +88,20 @@ class VllmLog:
     def _prompt(
         self, number: int, line: str, start: re.Match[str] | None, marker_at: int
     ) -> list[LogEntry]:
-        if not (found := _IDS.match(line, marker_at)):
+        end = line.find(_END, marker_at)
+        listed = line[marker_at + len(MARKER) + 1 : end].encode(errors="replace")
+        if end < 0 or not listed or listed.translate(None, b"0123456789, "):
             self._notes.skip(number, _DAMAGED)
             return []
         # A time or a pod in the prompt's text must not count. JSON has fields after it, too.
         start = start if start and start.end() <= marker_at else None
         before = line[: start.start() if start else min(marker_at, 100)]
-        prefix = prefix_of(line, (line[found.end() :] if line.startswith("{") else "") + before)
+        prefix = prefix_of(line, (line[end:] if line.startswith("{") else "") + before)
         # A string for each token would take three times as long.
-        ids, size = f", {found[1]}, ".encode() + bytes(8), self._block_tokens
+        ids, size = b", " + listed + b", " + bytes(8), self._block_tokens
         commas = np.flatnonzero(np.frombuffer(ids, np.uint8) == ord(","))
         ends = [*commas[:-1:size].tolist(), int(commas[-1])]
-        keys = chained(ids[begin:end] for begin, end in itertools.pairwise(ends))
+        keys = chained(ids[first:last] for first, last in itertools.pairwise(ends))
         entry = LogEntry(number, "", len(commas) - 1, 0, keys, request_id=start and start[1])
         entry.line_times, entry.pod = prefix
         # Only here, because the pod in front of a gateway's line is that of the gateway.
@@ -108,17 +110,17 @@ class VllmLog:
         tokens: Any = np.ndarray(len(ids) - 7, np.uint64, ids, strides=1)[commas]
         changes = np.flatnonzero(np.r_[True, tokens[1:] != tokens[:-1]])
         runs = tuple((changes[:-1][np.diff(changes) >= _RUN_TOKENS] // size).tolist())
-        has_text = not line.endswith("prompt: None", 0, marker_at)
-        may_have_media = bool(_PLACEHOLDER.search(line, 0, marker_at) if has_text else runs)
         waiting = self._waiting[_process(before)]
-        self._prompts.append(_Prompt(entry, runs, may_have_media, tuple(waiting[-2:])))
+        has_text = not line.endswith("prompt: None", 0, marker_at)
+        lacks_body = not waiting and (_PLACEHOLDER.search(line, 0, marker_at) if has_text else runs)
+        self._prompts.append(_Prompt(entry, runs, bool(lacks_body), tuple(waiting[-2:])))
         del waiting[-1:], waiting[:-1]
         return [entry]
 
     def finish(self) -> None:
         """Gives different keys to equal ids whose KV differs, and says what remains unknown."""
         unsure = []
-        for entry, runs, may_have_media, before in self._prompts:
+        for entry, runs, lacks_body, before in self._prompts:
             # A prompt's id adds a prefix to that of its body, and may add its number in a batch.
             own = (entry.request_id or "").partition("-")[2]
             names = entry.request_id or "", own, own.rpartition("-")[0]
@@ -126,7 +128,7 @@ class VllmLog:
             bodies = tuple(self._bodies[one] for one in names if one in self._bodies)[:1] or before
             salt, media = bodies[-1] if bodies else _Body()
             is_placed = len(runs) == len(media)
-            is_known = len(set(bodies)) == 1 if bodies else not may_have_media
+            is_known = len(set(bodies)) == 1 if bodies else not lacks_body
             if not is_known or (len(media) > 1 and not is_placed):
                 unsure.append(entry.number)
             blocks = runs if is_placed else (runs[:1] or (0,)) * len(media)
@@ -148,7 +150,7 @@ class VllmLog:
 
 
 def _process(before: str) -> str:
-    return prefix_of("", before).pod + "".join(_PROCESS.findall(before))
+    return pod_in(before) + "".join(_PROCESS.findall(before))
 
 
 def _body(text: str) -> _Body | None:

@@ -4,20 +4,17 @@
 import json
 import os
 from pathlib import Path
-from typing import Final
-
-_BYTES_MAX: Final = 16 << 20
 
 
-def read_settings(path: Path) -> tuple[str, str]:
+def read_settings(path: Path, bytes_max: int = 16 << 20) -> tuple[str, str]:
     """Returns the text of a small file, and its encoding. Raises ``ValueError`` with the reason."""
     try:
         with open(os.path.expanduser(path), "rb") as file:
-            data = file.read(_BYTES_MAX + 1)
+            data = file.read(bytes_max + 1)
     except OSError as error:
         raise ValueError(error.strerror) from error
-    if len(data) > _BYTES_MAX:
-        raise ValueError(f"larger than {_BYTES_MAX >> 20} MiB")
+    if len(data) > bytes_max:
+        raise ValueError(f"larger than {bytes_max >> 20} MiB")
     encoding = json.detect_encoding(data)
     try:
         return data.decode(encoding), encoding

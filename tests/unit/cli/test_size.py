@@ -256,6 +256,10 @@ def test_it_knows_the_kv_size_of_a_model(capsys, tmp_path, config, ranks, token_
         (("--bytes-per-token", "0"), "--bytes-per-token is 0"),
         (("--gpu-tokens", "many"), "--gpu-tokens: 'many' is not a number"),
         ((), "--model DIR or --bytes-per-token N"),
+        (
+            ("--config", json.dumps({"disk_path": "kv", "disk_capacity_bytes": 10**400})),
+            "option disk_capacity_bytes is more than",
+        ),
         (("--model", "/nowhere"), "--model /nowhere: cannot tell the KV size"),
         (("--bytes-per-token", "9", "--pool", "1GiB,x"), "--pool 1GiB,x: 'x' is not a size such"),
     ],
