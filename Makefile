@@ -85,12 +85,13 @@ diagram: setup  ## write contributing/lifecycle.md, with the state diagrams, fro
 		&& mv contributing/lifecycle.md.new contributing/lifecycle.md \
 		|| { rm -f contributing/lifecycle.md.new; exit 1; }
 
-docs: diagram  ## write all generated pages: lifecycle.md, metrics.md, options.md, patches.md, the dashboard and the alerts
+docs: diagram  ## write all generated pages, the tables of figures, the dashboard and the alerts
 	$(RUN) --profile best -- python tools/options_page.py docs/options.md
 	$(RUN) --profile best -- python tools/metrics_page.py docs/metrics.md
 	$(RUN) --profile best -- python tools/dashboard_json.py dashboards/umbp.json
 	$(RUN) --profile best -- python tools/alerts_yml.py deploy/alerts.yml
 	$(RUN) --profile best -- python tools/patches_page.py contributing/patches.md
+	$(RUN) --profile best -- python tools/figures.py .
 
 site: setup  ## write the documentation as a site to build/site; a broken link fails
 	@NO_MKDOCS_2_WARNING=1 $(RUN) --profile best -- mkdocs build --strict

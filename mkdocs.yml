@@ -55,25 +55,28 @@ validation:
 
 nav:
   - index.md
-  - Guide:
+  - Start:
       - quickstart.md
+      - models.md
       - sizing.md
+      - migrate.md
+  - Deploy:
       - recipes.md
+      - deploy.md
+      - hosts.md
+      - mori.md
+      - security.md
+  - Operate:
       - operations.md
       - troubleshooting.md
+      - upgrade.md
   - Reference:
-      - options.md
-      - metrics.md
-      - models.md
       - pools.md
       - identity.md
-      - deploy.md
-      - mori.md
+      - options.md
+      - metrics.md
+      - commands.md
       - request-logs.md
-      - diagnostics.md
-      - migrate.md
-      - security.md
-      - upgrade.md
       - speed.md
   - For programmers:
       # tools/docs_site.py takes these from contributing/.

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 #
 # vLLM with umbp's backend memory, and its Services. docs/recipes.md has the steps, and adds a disk.
-# If you have applied this file from umbp 0.8 or earlier, read docs/upgrade.md first.
+# If you have applied this file from umbp 0.8 or earlier, read CHANGELOG.md first.
 # Replace the image with your own build of deploy/Dockerfile. Needs Kubernetes 1.30 or later.
 # The pool's size is for an H100. `umbp size` finds the one for your traffic.
 # For another model, replace qwen3-8b and Qwen/Qwen3-8B everywhere.

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Draws the charts of the README and of docs/speed.md from the samples in benchmarks/results.
+"""Draws the chart of the README and of docs/speed.md from the samples in benchmarks/results.
 
 python tools/plot_speed.py [--into docs] [--summary FILE]
 
@@ -12,8 +12,7 @@ import json
 import math
 import statistics
 import sys
-from collections.abc import Iterable, Mapping, Sequence
-from operator import attrgetter
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,12 +26,12 @@ except ImportError:
 ROOT: Final = Path(__file__).resolve().parents[1]
 sys.path.append(str(ROOT))
 
-from benchmarks.hits.clock import results as clock  # noqa: E402
+from figures import Runs, simulated  # noqa: E402
+
 from benchmarks.serve.engines import OURS, TRACED, kind_of  # noqa: E402
-from benchmarks.serve.figures import THROUGHPUT, median, values  # noqa: E402
+from benchmarks.serve.figures import THROUGHPUT, values  # noqa: E402
 from benchmarks.serve.limit import limits_of  # noqa: E402
 
-RESULTS: Final = ROOT / "benchmarks/results"
 STAGES: Final = {
     "cold_s": ("new prompt", "#b0b7c3"),
     "hit_s": ("still in GPU memory", "#6c9bd2"),
@@ -71,23 +70,13 @@ COLOURS: Final = {
     "Offloading": "#4a9c6d",
 }
 BAR_HEIGHT: Final = 0.26
-GAINS: Final = (
-    ("chat", "TTFT p50", "Time to first token, median\n(lower is better)", "{:,.0f} ms"),
-    ("chat", "ITL mean", "Inter-token latency, mean\n(lower is better)", "{:,.1f} ms"),
-    ("full", THROUGHPUT, "Output tokens/s at full load\n(higher is better)", "{:,.0f}"),
-)
-GAINERS: Final = {
-    "none": "vLLM alone",
-    "SimpleCPUOffload": NAMES["SimpleCPUOffload"],
-    OURS: "umbp",
-}
 UNDER_LOAD: Final = {
     "umbp": ("umbp", COLOURS[OURS], "o-"),
     "umbp-embedded": ("umbp, with MORI's pool", "#7a3410", "D-"),
     "lmcache-tuned": ("LMCache, tuned", "#9467bd", "^--"),
     "store-lazy": (f"{NAMES['v1/umbp']}, lazy", "#2a9d6a", "v-."),
     "simple": (NAMES["SimpleCPUOffload"], COLOURS["SimpleCPUOffload"], "s-"),
-    "none": (GAINERS["none"], "#7d8594", "x:"),
+    "none": ("vLLM alone", "#7d8594", "x:"),
 }
 SHIFT_AGENTS: Final = 0.5
 """Each line is drawn this far to the right of the one before, so that their bars do not overlap."""
@@ -95,11 +84,6 @@ LOAD_PANELS: Final = {
     "turns_a_minute": "Turns a minute\n(higher is better)",
     "ttft_p90_s": "Seconds to the first token, 90th percentile\n(lower is better)",
 }
-
-
-def read(name: str) -> Any:
-    """Reads the results of a benchmark from benchmarks/results."""
-    return json.loads((RESULTS / f"{name}.json").read_text(encoding="utf-8"))
 
 
 def compared(cases: Mapping[str, Any]) -> dict[str, Any]:
@@ -132,45 +116,14 @@ def new_figure(height: float) -> Figure:
     return Figure(figsize=(10, height), layout="constrained")
 
 
-def has_gains(cases: Mapping[str, Any]) -> bool:
-    """Returns whether a run has all that the README's chart shows."""
-    return all(
-        cases.get(case, {}).get("samples", {}).get(engine)
-        for case, *_ in GAINS
-        for engine in GAINERS
-    )
-
-
-def draw_gains(cases: Mapping[str, Any]) -> Figure:
-    """Draws the README's chart of the run on a GPU."""
-    figure = new_figure(1.5)
-    panels = figure.subplots(1, len(GAINS), sharey=True)
-    for (case, name, title, label), axes in zip(GAINS, panels, strict=True):
-        found = [median(cases[case]["samples"][engine], name) for engine in GAINERS]
-        bars = axes.barh(list(GAINERS.values()), found, color=[COLOURS[one] for one in GAINERS])
-        axes.bar_label(bars, fmt=label, padding=3)
-        axes.margins(x=0.3)
-        axes.set_title(title, fontsize=10, loc="left")
-        axes.set_xticks([])
-        axes.tick_params(length=0)
-        axes.spines[["top", "right", "bottom"]].set_visible(False)
-    panels[0].invert_yaxis()
-    return figure
-
-
-def draw_load(runs: Iterable[clock.Result]) -> Figure:
+def draw_load(seeds: Mapping[str, Runs]) -> Figure:
     """Draws the mean and the range of the clock's seeds against the agents of one Llama engine."""
-    seeds: dict[str, dict[int, list[Any]]] = {}
-    for one in runs:
-        load, contender, _ = one.key
-        if (load.family, load.engines) == ("llama", 1):
-            seeds.setdefault(str(contender), {}).setdefault(load.agents, []).append(one.figures)
     agents = sorted(seeds["umbp"])
     figure = new_figure(4.3)
     panels = figure.subplots(1, len(LOAD_PANELS))
     for (field, title), axes in zip(LOAD_PANELS.items(), panels, strict=True):
         for index, (name, (label, colour, style)) in enumerate(UNDER_LOAD.items()):
-            found = [list(map(attrgetter(field), seeds[name][one])) for one in agents]
+            found = [[run[field] for run in seeds[name][one]] for one in agents]
             shifted = [one + SHIFT_AGENTS * (index - (len(UNDER_LOAD) - 1) / 2) for one in agents]
             axes.vlines(shifted, list(map(min, found)), list(map(max, found)), colour, alpha=0.45)
             means = list(map(statistics.fmean, found))
@@ -292,42 +245,6 @@ def draw_throughput(cases: Mapping[str, Any]) -> Figure:
     return figure
 
 
-def draw_hits(record: Mapping[str, Any]) -> Figure:
-    """Draws the share of prompt tokens that vLLM computes, against the size of the pool."""
-    figure = new_figure(4.6)
-    axes = figure.add_subplot()
-    lines = {
-        "umbp": ("umbp memory", "", "o-"),
-        "offloading": ("Offloading", "", "s-"),
-        "simple": ("SimpleCPUOffload", "", ".-"),
-        "simple-lazy": ("SimpleCPUOffload", ", lazy", ".--"),
-    }
-    for connector, (engine, variant, style) in lines.items():
-        runs = [
-            run
-            for run in record["runs"]
-            if run["connector"] == connector and run["answers_back"] == 1
-        ]
-        axes.plot(
-            [run["pool"] for run in runs],
-            [100 * run["computed"] / run["prompt"] for run in runs],
-            style,
-            label=NAMES.get(engine, engine) + variant,
-            color=COLOURS[engine],
-            linewidth=2.5 if connector == "umbp" else 1.5,
-        )
-    pools = sorted({run["pool"] for run in record["runs"]})
-    axes.set_xscale("log", base=2)
-    axes.set_xticks(pools, [f"{pool:g}" for pool in pools])
-    axes.set_ylim(bottom=0)
-    axes.set_xlabel("size of the pool, in multiples of the GPU's KV cache")
-    axes.set_ylabel("prefill tokens, in % of all prompt tokens")
-    axes.set_title(f"Replay of {record['agents']} coding agents (lower is better)")
-    axes.grid(alpha=0.3)
-    axes.legend()
-    return figure
-
-
 def draw_details(cases: Mapping[str, Any]) -> dict[str, Figure]:
     """Draws the charts of a run that no page shows."""
     figures = {}
@@ -346,19 +263,12 @@ def main() -> int:
     parser.add_argument("--into", type=Path, default=ROOT / "docs", help="a folder")
     parser.add_argument("--summary", type=Path, help="the samples of benchmarks/serve --summary")
     arguments = parser.parse_args()
-    samples = arguments.summary or RESULTS / "serve_h200.json"
-    record = json.loads(samples.read_text(encoding="utf-8"))
-    cases = compared(record.get("cases", {"chat": record}))
     # With a fixed salt, equal samples give equal files.
     mpl.rcParams["svg.hashsalt"] = "umbp"
-    figures = {
-        "speed_hits": draw_hits(read("hits_agents")),
-        "speed_load": draw_load(clock.read(RESULTS / "hits_clock.json").values()),
-    }
-    if has_gains(cases):
-        figures["speed_gains"] = draw_gains(cases)
+    figures = {"speed_load": draw_load(simulated())}
     if arguments.summary:
-        figures |= draw_details(cases)
+        record = json.loads(arguments.summary.read_text(encoding="utf-8"))
+        figures |= draw_details(compared(record.get("cases", {"chat": record})))
     for name, figure in figures.items():
         path = arguments.into / f"{name}.svg"
         figure.savefig(path, metadata={"Date": None})

@@ -5,7 +5,6 @@ Only the model, the sizes, the ports and the home folder differ from the pages.
 """
 
 import contextlib
-import json
 import os
 import re
 import signal
@@ -27,10 +26,12 @@ hub = pytest.importorskip("huggingface_hub.constants")
 
 pytestmark = [pytest.mark.network, pytest.mark.xslow, pytest.mark.e2e]
 
+ROOT = Path(__file__).parents[2]
 PAGE, RECIPES, MORI = (
-    (Path(__file__).parents[2] / "docs" / name).read_text(encoding="utf-8")
+    (ROOT / "docs" / name).read_text(encoding="utf-8")
     for name in ("quickstart.md", "recipes.md", "mori.md")
 )
+ASK = re.search(r"^    ask\(\) .*?^    }\n", RECIPES, re.M | re.S)[0]
 COPIED = r"^vllm:umbp_(re)?stored_tokens_total\S* [1-9]"
 ON_A_CPU = {
     "TORCHDYNAMO_DISABLE": "1",
@@ -45,7 +46,7 @@ def example(pattern, page=PAGE):
     text = text.replace("Qwen/Qwen3-8B", "HuggingFaceTB/SmolLM2-135M-Instruct")
     # On a busy machine, a lookup must not time out.
     text = re.sub(r'"(total_)?capacity', r'"lookup_timeout_ms": 10000, \g<0>', text)
-    return re.sub(r'"\d+GiB"', '"256MiB"', text)
+    return re.sub(r'"\d+[GT]iB"', '"256MiB"', text)
 
 
 def shell(commands, home):
@@ -64,32 +65,47 @@ def start(serve, port, home):
     )
 
 
-def cached_tokens_of_a_new_server(home):
+def test_the_quickstart_ends_with_the_verdict_that_it_shows(tmp_path):
     port = free_port()
-    shell(example(r"^(    cat > umbp.json .*?^    END\n)"), home)
-    curl = example(r"^    (curl .*?)\n\n").replace("localhost:8000", f"127.0.0.1:{port}")
-    server = start(example(r"^    vllm (serve .*?)\n\n"), port, home)
+    shell(example(r"^(    cat > umbp.json .*?^    END\n)"), tmp_path)
+    umbp = f"{sys.executable} -m umbp"
+    shell(f"{umbp} {example(r'^    umbp (doctor [^$]*?)$')}", tmp_path)
+    model = example(r"^    (HuggingFaceTB/.*?)\n\n")
+    serve = example(r"^    vllm (serve .*?)\n\n").replace(model.split()[0], model)
+    check = example(r"^    umbp (check .*?)$").replace("8000", str(port))
+    server = start(serve, port, tmp_path)
     try:
         wait_until_ready(server, port)
-        response = shell(curl, home)
+        command = f"{umbp} {check} {example(r'add `(.*?)` to `umbp check`')}"
+        printed = subprocess.check_output(command, shell=True, text=True)
+    finally:
+        stop(server)
+    assert example(r"^    (right: .*?), \.\.\.") in " ".join(printed.split())
+
+
+def cached_tokens_of_a_new_server(home):
+    port = free_port()
+    server = start(example(r"^    vllm (serve .*?)\n\n", RECIPES), port, home)
+    try:
+        wait_until_ready(server, port)
+        response = shell(f"{ASK}    ask {port}", home)
         # Ctrl-C also reaches the worker, and no reader types it within a step of the response.
         until(lambda: re.search(COPIED, request(port, "/metrics"), re.M))
         os.killpg(server.pid, signal.SIGINT)
         server.wait(PATIENCE_S)
     finally:
         stop(server)
-    return (json.loads(response)["usage"]["prompt_tokens_details"] or {}).get("cached_tokens", 0)
+    return int(response.partition(":")[2])
 
 
 def test_the_server_restores_from_its_disk_after_a_restart(tmp_path):
     assert cached_tokens_of_a_new_server(tmp_path) == 0
-    promised = int(re.search(r"about ([\d,]+) `cached_tokens`", PAGE)[1].replace(",", ""))
+    promised = int(re.search(r"about ([\d,]+) `cached_tokens`", RECIPES)[1].replace(",", ""))
     assert cached_tokens_of_a_new_server(tmp_path) == pytest.approx(promised, rel=0.1)
 
 
 def test_the_second_engine_restores_what_the_first_has_stored(tmp_path):
     shell(example(r"^(    cat > shared.json .*?^    END\n)", RECIPES), tmp_path)
-    ask = example(r"^(    ask\(\) .*?^    }\n)", RECIPES)
     ports, found = [], []
     with contextlib.ExitStack() as servers:
         for gpu in (0, 1):
@@ -98,7 +114,7 @@ def test_the_second_engine_restores_what_the_first_has_stored(tmp_path):
             servers.callback(stop, server := start(serve, port, tmp_path))
             wait_until_ready(server, port)
         for port in ports:
-            found.append(int(shell(f"{ask}    ask {port}", tmp_path).partition(":")[2]))
+            found.append(int(shell(f"{ASK}    ask {port}", tmp_path).partition(":")[2]))
             until(lambda port=port: re.search(COPIED, request(port, "/metrics"), re.M))
     shown = [int(one) for one in re.findall(r'^    "cached_tokens":(\d+)', RECIPES, re.M)]
     assert shown[0] == 0 < shown[1]
@@ -117,11 +133,11 @@ def test_a_pool_on_nvme_restores_from_its_drive(tmp_path, monkeypatch):
     if load_mori().version == "1.2.4":
         pytest.skip("needs MORI 1.2.5")
     with tempfile.TemporaryDirectory(prefix="umbp-") as folder:
-        page = MORI.partition("### A pool on NVMe")[2].replace("2TiB", "2048MiB")
-        page = page.replace("64GiB", "4MiB").replace("68719476736", "4194304")
-        page = re.sub(r"/(run|nvme)/", f"{folder}/", page)
-        script = textwrap.dedent(re.search(r"^    cat > policy.*?\n\n", page, re.M | re.S)[0])
-        script = script.replace("python", sys.executable)
+        script = (ROOT / "deploy/mori-nvme.sh").read_text().replace("2TiB", "2048MiB")
+        script = script.replace("64GiB", "4MiB").replace("68719476736", "4194304")
+        script = re.sub(r"/(run|nvme)/", f"{folder}/", script).replace("python", sys.executable)
+        options = re.search(r'{"mode".*?}', script, re.S)[0].replace("\n#", "")
+        page = re.sub(r'{\s*"backend": "embedded".*?}', options, MORI, flags=re.S)
         server = subprocess.Popen(["bash", "-c", script], cwd=tmp_path)
         try:
             until(Path(folder, "umbp/pool.sock").exists)
@@ -135,14 +151,14 @@ def test_a_pool_on_nvme_restores_from_its_drive(tmp_path, monkeypatch):
 
 def prove_restore(page, tmp_path, monkeypatch):
     monkeypatch.setenv("VLLM_SERVER_DEV_MODE", "1")
-    ask, port = example(r"^(    ask\(\) .*?^    }\n)", RECIPES), free_port()
+    port = free_port()
     proof = example(r"^(    \$ ask .*?\n)\n", page).replace("8000", str(port))
     commands = "".join(re.findall(r"^    \$ (.*\n)", proof, re.M))
     serve = example(r"^    VLLM_SERVER_DEV_MODE=1 vllm (serve .*?)\n\n", page)
     server = start(serve, port, tmp_path)
     try:
         wait_until_ready(server, port)
-        printed = shell(ask + commands, tmp_path)
+        printed = shell(ASK + commands, tmp_path)
         until(lambda: re.search(COPIED.replace("(re)?", "re"), request(port, "/metrics"), re.M))
     finally:
         stop(server)

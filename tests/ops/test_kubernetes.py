@@ -18,7 +18,7 @@ from manifests import EXAMPLE, ROOT, with_disk
 OLD = Path(__file__).with_name("kubernetes_with_root.yaml").read_text()
 POOL = (ROOT / "deploy/kubernetes-standalone.yaml").read_text()
 IMAGE = re.search(r"image: (\S+)", EXAMPLE)[1]
-UPGRADE = re.search(r"```sh\n(.*?)```", (ROOT / "docs/upgrade.md").read_text(), re.S)[1]
+UPGRADE = re.search(r"```sh\n(.*?)```", (ROOT / "CHANGELOG.md").read_text(), re.S)[1]
 CHOWN, DELETE, _ = (shlex.split(line)[1:] for line in UPGRADE.splitlines())
 PODS = [f"qwen3-8b-{number}" for number in range(2)]
 

@@ -39,7 +39,7 @@ def test_every_metric_that_is_named_exists() -> None:
         name
         for path in FILES
         for name in re.findall(r"vllm(?::|\[:_\]|_(?=umbp_))(\w*[a-z])\b", path.read_text())
-        if not (name in REMOVED and path.name in ("CHANGELOG.md", "upgrade.md"))
+        if not (name in REMOVED and path.name == "CHANGELOG.md")
     }
     ours = {name for metric in METRICS for name in (metric.name, *metric.series)}
     assert named - {name.removeprefix("vllm:") for name in ours} == VLLM_OWN

@@ -92,6 +92,28 @@ def test_links_lead_to_headings() -> None:
     assert broken == []
 
 
+@pytest.mark.parametrize(
+    "target",
+    [
+        "sizing.md",
+        "troubleshooting.md#no-cache-hits",
+        "migrate.md",
+        "models.md",
+        "upgrade.md",
+    ],
+)
+def test_the_index_leads_to_the_answer_to_a_common_question(target: str) -> None:
+    assert f"]({target})" in (ROOT / "docs/index.md").read_text(encoding="utf-8")
+
+
+def test_the_pages_that_code_and_messages_name_exist() -> None:
+    files = [*ROOT.glob("umbp/**/*.py"), *ROOT.glob("benchmarks/**/*.py"), *ROOT.glob("deploy/*")]
+    text = "".join(file.read_text(encoding="utf-8") for file in files)
+    named = set(re.findall(r"((?:docs|contributing|benchmarks)/[\w-]+\.md)(?:#([\w-]+))?", text))
+    assert ("docs/migrate.md", "from-lmcache") in named
+    assert [one for one in named if one[1] not in {"", *anchors(ROOT / one[0])}] == []
+
+
 def test_every_make_target_that_a_page_names_exists() -> None:
     targets = re.findall(r"^([a-z]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
     named = {

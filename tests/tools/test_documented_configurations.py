@@ -9,13 +9,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
 from umbp.backends.host.amd_driver import amd_driver
 from umbp.backends.host.limits import MemoryLimits
 from umbp.connector.start.config import read_options
 
 ROOT = Path(__file__).parents[2]
-PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
+PAGES = (ROOT / "README.md", *sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("deploy/*.sh")]))
 
 
 def configurations() -> list[tuple[str, dict[str, Any]]]:
@@ -47,9 +48,8 @@ def test_every_configuration_that_a_page_shows_is_taken(place: str, config: dict
 
 
 def test_the_recipe_for_amd_reserves_its_pool_and_stays_within_the_drivers_limit():
-    page = (ROOT / "docs/deploy.md").read_text(encoding="utf-8")
-    recipe = page.partition("## Kimi K3 on eight MI355X")[2].partition("\n## ")[0]
-    assert "**This recipe has not run,**" in recipe
+    recipe = (ROOT / "deploy/kimi-k3.sh").read_text(encoding="utf-8")
+    assert "This recipe has not run" in recipe
     (command,) = re.findall(r"vllm serve (.*?}')", recipe.replace("\\\n", ""), re.S)
     flags = dict(itertools.pairwise(shlex.split(command)))
     config = json.loads(flags["--kv-transfer-config"])
@@ -63,6 +63,12 @@ def test_the_recipe_for_amd_reserves_its_pool_and_stays_within_the_drivers_limit
     assert size <= min(host.advised_bytes, amd_driver(host, is_rocm=True).limit_bytes or size)
 
 
+def test_the_recipe_for_ray_gives_a_configuration_that_is_taken() -> None:
+    (application,) = yaml.safe_load((ROOT / "deploy/ray-serve.yaml").read_text())["applications"]
+    (model,) = application["args"]["llm_configs"]
+    read_options(model["engine_kwargs"]["kv_transfer_config"]["kv_connector_extra_config"])
+
+
 def test_no_page_shows_a_block_of_bare_options() -> None:
     for path in PAGES:
         for block in re.findall(r"```json\n(.*?)```", path.read_text(encoding="utf-8"), re.S):
@@ -74,9 +80,9 @@ def test_every_server_with_a_disk_gets_time_to_write_it() -> None:
     for path in PAGES:
         text = path.read_text(encoding="utf-8").replace("\\\n", "")
         for command in re.findall(r"^    \S.* --kv-transfer-config (?:'[^']*'|.*)", text, re.M):
-            if "disk_path" in command or "umbp.json" in command:
+            if "disk_path" in command:
                 found[path.name, command] = "--shutdown-timeout" in command
-    assert {"quickstart.md", "recipes.md", "deploy.md"} <= {name for name, _ in found}
+    assert {name for name, _ in found} == {"recipes.md"}
     assert [place for place, has_time in found.items() if not has_time] == []
 
 

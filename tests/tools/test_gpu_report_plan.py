@@ -36,7 +36,7 @@ H200 = Machine(
     gpu_total_bytes=140 * GIB,
 )
 MI355X = {"runtime": "ROCm 7.2", "gpus": ("MI355X",) * 8, "host_bytes": 2700 * GIB}
-PUBLISHED = ROOT / "benchmarks/results/conversations_h200.json"
+SAMPLES = ROOT / "tests/tools/serve_samples.json"
 COLLECTS = """
 import json, sys, pytest
 for arguments in json.loads(sys.argv[1]):
@@ -167,7 +167,7 @@ def test_the_hybrid_gets_tritons_kernels_where_vllm_would_miss_flashinfer(
 
 
 def test_the_samples_of_the_h200_give_their_table_and_name_what_has_not_worked(plan, folder):
-    results = json.loads(PUBLISHED.read_text())
+    results = json.loads(SAMPLES.read_text())
     for entry in results["cases"].values():
         entry["failed"] = {}
     results["cases"]["restore"]["failed"] = {"Offloading": "the server has ended"}

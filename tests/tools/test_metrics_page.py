@@ -138,12 +138,9 @@ def test_the_manual_has_a_row_for_each_state_that_names_its_alert_or_says_that_i
         for number in re.findall(r"vector\((\d+)\)", target["expr"])
     }
     page = (ROOT / "docs" / "troubleshooting.md").read_text()
-    rows = re.findall(r'^\| ([\w ]+) \| "([^"]+)" \|.*\| (.*) \|$', page, re.MULTILINE)
+    rows = re.findall(r'^\| ([\w ]+) \| "([^"]+)" \| `?(\w+)`? \|', page, re.MULTILINE)
     assert {row[:2] for row in rows} == {one for one in shown if one[1] != "OK"}
-    for *_, advice in rows:
-        alerts = set(re.findall(r"Umbp\w+", advice))
-        assert alerts <= {rule["alert"] for rule in RULES}
-        assert bool(alerts) != ("has no alert" in advice)
+    assert {alert for *_, alert in rows} <= {"none", *(rule["alert"] for rule in RULES)}
 
 
 def test_the_manual_and_the_dashboard_know_each_state_of_a_disk():

@@ -24,21 +24,25 @@ def test_the_page_is_up_to_date() -> None:
 
 
 def tables() -> dict[str, list[str]]:
-    sections = re.findall(r"^## ([^\n]*)(.*?)(?=^## )", options_page(), re.M | re.S)
+    sections = re.findall(r"^## ([^\n]*)(.*?)(?=^## |\Z)", options_page(), re.M | re.S)
     return {heading: re.findall(r"^\| `(\w+)` \|", text, re.M) for heading, text in sections}
 
 
-def test_each_backend_has_one_table_with_all_its_options() -> None:
+def test_each_option_has_one_row() -> None:
+    names = {name for one in (*TYPES.values(), ConnectorOptions) for name in attrs.fields_dict(one)}
+    assert sorted(name for some in tables().values() for name in some) == sorted(names)
+
+
+@pytest.mark.parametrize("backend", OURS)
+def test_the_rows_name_the_backends_that_have_their_option(backend: str) -> None:
     assert sorted(BACKENDS) == OURS
-    owners = {f"Backend {name}": TYPES[name] for name in OURS} | {"Connector": ConnectorOptions}
-    assert {heading: sorted(names) for heading, names in tables().items()} == {
-        heading: sorted(attrs.fields_dict(one)) for heading, one in owners.items()
-    }
+    rows = re.findall(r"^\| `(\w+)` \|.*\| ([a-z, ]+) \|$", options_page(), re.M)
+    shown = {name for name, owners in rows if {backend, "all"} & {*owners.split(", ")}}
+    assert shown == attrs.fields_dict(TYPES[backend]).keys()
 
 
 def test_the_page_begins_with_the_size_of_the_default_pool() -> None:
-    heading, names = next(iter(tables().items()))
-    assert (heading, names[0]) == ("Backend memory", "total_capacity_bytes")
+    assert next(iter(tables().values()))[0] == "total_capacity_bytes"
 
 
 @pytest.mark.parametrize("name", ["", *OURS])

@@ -22,6 +22,7 @@ STARTS = {
         *(f"tools/{one}_page.py {{folder}}/page.md" for one in ("options", "metrics", "patches")),
         "tools/dashboard_json.py {folder}/umbp.json",
         "tools/alerts_yml.py {folder}/alerts.yml",
+        "tools/figures.py {folder}",
     ],
     "faults": ["tests/faults/run_faults.py --help"],
     "gpu": ["tools/gpu_report.py --help"],  # test_gpu_report_on_cpu.py runs it to its end.

@@ -20,7 +20,7 @@ from umbp.check.client import ModelAnswer
 
 pytestmark = pytest.mark.xslow
 
-PUBLISHED = Path(__file__).parents[2] / "benchmarks/results/conversations_h200.json"
+SAMPLES = Path(__file__).with_name("serve_samples.json")
 
 
 @pytest.fixture
@@ -117,13 +117,13 @@ def test_flags_set_the_rounds_and_lengths_of_restores_and_gaps(run):
 
 
 def test_saved_samples_open(run, tmp_path, capsys):
-    assert run(f"--show={PUBLISHED}")[0] == 0
+    assert run(f"--show={SAMPLES}")[0] == 0
     assert "TTFT p50: umbp memory / SimpleCPUOffload = 0.693" in capsys.readouterr().out
-    assert run(f"--show={PUBLISHED}", "--check")[0] == 1
+    assert run(f"--show={SAMPLES}", "--check")[0] == 1
     missed = re.findall("^missed: .*", capsys.readouterr().out, re.M)
     assert all("joins runs" in line for line in missed)
 
-    results, path = json.loads(PUBLISHED.read_text()), tmp_path / "gaps.json"
+    results, path = json.loads(SAMPLES.read_text()), tmp_path / "gaps.json"
     gaps = {"samples": {"umbp memory": [{"quiet": [1], "hits": [2], "restores": [3]}] * 2}}
     results["cases"] = {"restore": results["cases"]["restore"], "gaps": gaps}
     path.write_text(json.dumps(results))
@@ -142,7 +142,7 @@ def test_saved_samples_open(run, tmp_path, capsys):
         ("--models=gpt", "'gpt'"),
         ("--conversations=1", "--conversations"),
         ("--at-once=0", "--at-once"),
-        (f"--also={PUBLISHED.parent}", "no package umbp"),
+        (f"--also={SAMPLES.parent}", "no package umbp"),
         (f"--show={__file__}", "no results"),
     ],
 )

@@ -11,7 +11,7 @@ from doctor_findings import found
 from fake_host import healthy_host
 
 from umbp.backends.memory import MemoryBackend, MemoryOptions
-from umbp.connector.foreign.table import TABLE, TIERS
+from umbp.connector.foreign.table import TABLE, TIERS, Same
 from umbp.connector.foreign.translation import FOREIGN_NAMES
 from umbp.connector.start.config import own_options, read_options
 from umbp.connector.start.ranks import compare_ranks
@@ -280,11 +280,13 @@ def test_a_refusal_is_one_line_with_the_cause(theirs, pattern):
     assert read_plan(theirs).problem == str(refused.value)
 
 
-def test_every_name_is_tried_here_and_shown_in_the_manual():
+def test_every_name_is_tried_here_and_shown_in_the_manual_if_umbp_renames_it():
     tried = json.dumps([row[0] for row in (*STARTS, *REFUSED)])
     page = (Path(__file__).parents[3] / "docs/migrate.md").read_text(encoding="utf-8")
-    names = {name.rpartition(".")[2] for name in TABLE}
-    assert [name for name in names if f'"{name}"' not in tried or f"`{name}`" not in page] == []
+    meanings = {name.rpartition(".")[2]: meaning for name, meaning in TABLE.items()}
+    assert [name for name in meanings if f'"{name}"' not in tried] == []
+    renamed = [name for name, one in meanings.items() if isinstance(one, Same)]
+    assert [name for name in renamed if f"`{name}`" not in page] == []
 
 
 def test_a_node_has_vllms_address_of_the_host(monkeypatch):

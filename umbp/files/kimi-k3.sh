@@ -1,0 +1,1 @@
+../../deploy/kimi-k3.sh

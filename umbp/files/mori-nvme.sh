@@ -1,0 +1,1 @@
+../../deploy/mori-nvme.sh
