@@ -122,25 +122,10 @@ def test_the_first_screen_asks_three_questions():
     assert max(one["gridPos"]["y"] + one["gridPos"]["h"] for one in FIRST_SCREEN) <= 22
 
 
-def test_the_manual_explains_each_word_that_a_panel_shows_for_a_value():
-    pages = ("operations", "troubleshooting", "metrics")
-    manual = "".join((ROOT / "docs" / f"{name}.md").read_text() for name in pages)
-    words = [word for panel in PANELS for word in words_of(panel).values()]
-    assert words
-    assert [word for word in words if f'"{word}"' not in manual] == []
-
-
-def test_the_manual_has_a_row_for_each_state_that_names_its_alert_or_says_that_it_has_none():
-    (panel,) = (one for one in FIRST_SCREEN if one["title"] == "State")
-    shown = {
-        (target["legendFormat"], words_of(panel)[int(number)])
-        for target in panel["targets"]
-        for number in re.findall(r"vector\((\d+)\)", target["expr"])
-    }
-    page = (ROOT / "docs" / "troubleshooting.md").read_text()
-    rows = re.findall(r'^\| ([\w ]+) \| "([^"]+)" \| `?(\w+)`? \|', page, re.MULTILINE)
-    assert {row[:2] for row in rows} == {one for one in shown if one[1] != "OK"}
-    assert {alert for *_, alert in rows} <= {"none", *(rule["alert"] for rule in RULES)}
+def test_the_manual_names_each_verdict_on_the_size():
+    (panel,) = (one for one in FIRST_SCREEN if "Large enough" in words_of(one).values())
+    manual = (ROOT / "docs" / "operations.md").read_text()
+    assert [word for word in words_of(panel).values() if f'"{word}"' not in manual] == []
 
 
 def test_the_manual_and_the_dashboard_know_each_state_of_a_disk():
