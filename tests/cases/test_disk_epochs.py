@@ -14,7 +14,9 @@ from umbp.backends.base import WorkerSite
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.backends.cache.disk.survey import survey
 from umbp.backends.memory import DiskPool, MemoryBackend, MemoryOptions, MemoryPool
-from umbp.connector.metadata import StepMetadata
+from umbp.backends.shared_epoch import SharedEpoch
+from umbp.cli.main import main
+from umbp.connector.metadata import ModelChange, StepMetadata, WorkerMetadata
 from umbp.connector.worker.side import WorkerSide
 
 
@@ -140,3 +142,31 @@ def test_a_deleted_folder_counts_as_a_reset_and_host_memory_then_goes_on(start, 
         while (tmp_path / "worker").exists():
             shutil.rmtree(tmp_path / "worker", ignore_errors=True)
         assert [restored(rig), restored(rig)] == [0, 48]
+
+
+def test_the_command_reaches_an_engine_only_on_the_host_of_its_scheduler(start, tmp_path, capsys):
+    with start("head") as rig:
+        restored(rig)
+        until(lambda: listed(tmp_path) == 3)
+        assert main(["reset", str(tmp_path / "worker")]) == 1
+        assert "scheduler is on another host" in capsys.readouterr().out
+        assert restored(rig) == 48
+        assert main(["reset", str(tmp_path / "head")]) == 0
+        assert [restored(rig), restored(rig)] == [0, 48]
+    assert main(["reset", str(tmp_path / "worker")]) == 0
+    with start("head") as rig:
+        assert restored(rig) == 0
+
+
+def test_the_command_also_reaches_an_engine_whose_weights_have_changed(start, tmp_path):
+    with start("worker") as rig:
+        rig.side.take_worker_metadata(WorkerMetadata([], changes=(ModelChange(1, False, "new"),)))
+        rig.worker.follows_shared_epoch = False
+        assert [restored(rig), restored(rig)] == [0, 48]
+        other = SharedEpoch(open_folder(tmp_path / "worker").epoch_path)
+        other.narrow_to(rig.side._shared_epoch._file._namespace)
+        other.advance()
+        assert restored(rig) == 48
+        for _ in range(2):
+            assert main(["reset", str(tmp_path / "worker")]) == 0
+            assert [restored(rig), restored(rig)] == [0, 48]

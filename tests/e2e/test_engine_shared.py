@@ -6,14 +6,18 @@ import functools
 import gc
 import itertools
 import os
+import shutil
 import signal
+import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import attrs
 import engine_worker
 import pytest
 import test_changed_experts as experts
+from disk_rig import used_bytes
 from engine import BLOCK_TOKENS, EngineSettings, full_blocks, prompt
 from engine_process import EngineError
 from event_index import EventIndex, endpoints
@@ -28,6 +32,9 @@ from shared_rig import has_ended
 from sharing_host import CAPACITY_BYTES, Host, footprint, shared, wait_for
 from test_engine_stages import STAGES, UNEQUAL, warm_up
 from tiny_models import LLAMA
+
+from umbp.backends.cache.disk.folder import open_folder
+from umbp.backends.cache.disk.survey import survey
 
 pytestmark = pytest.mark.slow
 
@@ -341,6 +348,78 @@ def test_backend_memory_and_this_one_use_each_other_s_disk(host, right, tmp_path
             stored.append(new_prompt())
             assert ask(engine, stored[-1]) == (right(stored[-1]), 0)
         wait_for(lambda: not host.servers(), "the server ends")
+
+
+def run_reset(host, *target):
+    command = [sys.executable, "-m", "umbp", "reset", *map(str, target)]
+    environment = os.environ | {"TMPDIR": str(host.folder)}
+    return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True)
+
+
+@pytest.mark.xslow
+def test_the_reset_command_under_load_gives_no_wrong_token_and_outlasts_a_crash(
+    host, right, tmp_path
+):
+    settings = shared(**disk_in(tmp_path), disk_restore="always")
+    pair = [host.start(settings) for _ in range(2)]
+    busy = [new_prompt() for _ in range(6)]
+    rights = list(map(right, busy))
+
+    def cached(engine, tokens):
+        answer = engine.answer(tokens)
+        assert answer.tokens == right(tokens)
+        return answer.local_tokens + answer.external_tokens
+
+    def work(engine, command):
+        """Keeps requests, loads and stores under way until the command has ended."""
+        rounds = 0
+        while rounds < 2 or command.poll() is None:
+            assert engine.reset_local()
+            ids = [engine.submit(tokens) for tokens in busy]
+            assert [one.tokens for one in engine.finish(*ids)] == rights
+            rounds += 1
+        engine.settle()
+
+    def on_disk():
+        return sum(one.object_count for one in survey(open_folder(tmp_path / "kv")))
+
+    for target in ((), (tmp_path / "kv",), ()):
+        tokens, count = new_prompt(), on_disk()
+        assert [cached(engine, tokens) for engine in pair] == [0, COVERED]
+        wait_for(lambda count=count: on_disk() >= count + BLOCKS, "the disk has the prompt")
+        with run_reset(host, *target) as command, ThreadPoolExecutor(2) as threads:
+            list(threads.map(work, pair, [command] * 2))
+            said = command.stdout.read()
+        assert command.returncode == 0, said
+        assert all(f"{engine.process_id} (" in said for engine in pair)
+        assert cached(pair[len(target)], tokens) == 0
+        assert cached(pair[1 - len(target)], tokens) == COVERED
+
+    # Idle engines lose the KV on their GPU, too.
+    assert [cached(engine, tokens) for engine in pair] == [COVERED, COVERED]
+    with run_reset(host) as command:
+        assert command.wait() == 0
+    assert cached(pair[0], tokens) == 0
+
+    # The host crashes right after a reset, before any engine could free the KV.
+    before = [tokens, new_prompt()]
+    cached(pair[1], before[1])
+    wait_for(lambda: on_disk() == 2 * BLOCKS, "the disk has both prompts")
+    doomed = [*host.servers(), *(engine.process_id for engine in pair)]
+    for process_id in doomed:
+        os.kill(process_id, signal.SIGSTOP)
+    with run_reset(host) as command:
+        assert command.wait() == 0
+    os.kill(doomed[0], signal.SIGKILL)
+    for engine in pair:
+        engine.kill()
+    wait_for(lambda: has_ended(doomed[0]), "the server is dead")
+    shutil.rmtree(host.folder / f"umbp-{os.getuid()}")
+    assert used_bytes(tmp_path / "kv") > 2 * BLOCKS * OBJECT_BYTES
+    with contextlib.closing(host.start(settings)) as engine:
+        assert [cached(engine, one) for one in before] == [0, 0]
+    wait_for(lambda: not host.servers(), "the server ends")
+    assert ask(host.start(settings), tokens) == (right(tokens), COVERED)
 
 
 def held(_worker, hashes, epoch):

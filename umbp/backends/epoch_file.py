@@ -79,6 +79,11 @@ class EpochTable(NamedTuple):
     def _plain(cls, number: int) -> "EpochTable":
         return cls(number, {_OTHERS: number})
 
+    @property
+    def common_epoch(self) -> int:
+        """The epoch of the namespaces that were not reset alone. Only a reset of all ends it."""
+        return self.epochs[_OTHERS]
+
     def epoch_of(self, namespace: bytes) -> int:
         return self._epoch(namespace.hex())
 
@@ -92,6 +97,16 @@ class EpochTable(NamedTuple):
     def after_reset(self, namespace: bytes) -> "EpochTable":
         name, epoch = namespace.hex(), _new_epoch()
         return EpochTable(epoch, self.epochs | {name: epoch, name + _WHOLE: self._epoch(name)})
+
+    def after_reset_of_each(self) -> "EpochTable":
+        """Returns a table in which every namespace has had a reset.
+
+        Unlike ``after_reset_of_all``, it records the epochs that it ends. So the servers that share
+        a disk agree on it, and do not answer each other's merge with yet another reset.
+        """
+        epoch, names = _new_epoch(), [one for one in self.epochs if not one.endswith(_WHOLE)]
+        ended = {name + _WHOLE: self.epochs[name] for name in names}
+        return EpochTable(epoch, dict.fromkeys(names, epoch) | ended)
 
     def with_resets_of(self, other: "EpochTable") -> "EpochTable":
         """Returns a table that has the resets of both this table and ``other``.
@@ -170,6 +185,21 @@ def write_table(descriptor: int, path: Path, table: EpochTable) -> None:
         replace_file(_exempt_path(path), msgspec.json.encode(both).decode())
     os.pwrite(descriptor, NUMBER.pack(table.number), 0)
     os.ftruncate(descriptor, NUMBER.size)
+
+
+def reset_each(path: Path) -> EpochTable:
+    """Ends the epochs of all namespaces in a file, syncs it, and returns its new table.
+
+    Raises ``OSError``.
+    """
+    with locked(path) as descriptor:
+        table = (table_in(descriptor, path) or EpochTable.first()).after_reset_of_each()
+        try:
+            write_table(descriptor, path, table)
+        except OSError:  # A full volume has no room for the second file.
+            write_table(descriptor, path, table := EpochTable.after_reset_of_all())
+        sync(descriptor, path)
+    return table
 
 
 def sync(descriptor: int, path: Path) -> None:

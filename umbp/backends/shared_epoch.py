@@ -72,6 +72,7 @@ class SharedEpoch(EpochSource):
         witness: A file on another volume that changes with each reset. It shows that no engine of
             this host has made one while the volume of ``path`` does not answer.
         after_reset: Copies a reset to other locations, or raises ``BackendError``.
+        common_epoch: That of the ``EpochTable``, as it was last read. Any thread may read it.
     """
 
     witness: Path | None = None
@@ -83,7 +84,7 @@ class SharedEpoch(EpochSource):
         self.path = path
         self._namespace = b""
         # The number in the file, and the epoch that follows from it for the namespace.
-        self._saved = self._epoch = 0
+        self._saved = self._epoch = self.common_epoch = 0
         self._own_epoch: int | None = None
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -179,10 +180,11 @@ class SharedEpoch(EpochSource):
     def _read(self) -> bool:
         """Updates the epoch from the file. Returns False if the file is gone or has no epoch."""
         while (saved := self._read_number()) and saved != self._saved:
-            epoch = epoch_of(self._namespace, self.path, saved)
+            table = EpochTable.at(self.path, saved)
             # After two resets, the second file has forgotten this number.
             if self._read_number() == saved:
-                self._saved, self._epoch = saved, epoch
+                epoch = table.epoch_of(self._namespace) if self._namespace else saved
+                self._saved, self._epoch, self.common_epoch = saved, epoch, table.common_epoch
                 break
         return bool(saved)
 

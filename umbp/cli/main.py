@@ -26,6 +26,7 @@ from umbp.cli.explain import explain
 from umbp.cli.file import file
 from umbp.cli.listing import backends, options
 from umbp.cli.mori_setup import mori_setup
+from umbp.cli.reset import reset
 from umbp.cli.serve import serve
 from umbp.cli.size import size
 from umbp.cli.status import status
@@ -76,6 +77,7 @@ for command in (
     check,
     status,
     disk,
+    reset,
     size,
     explain,
     trace,

@@ -23,6 +23,7 @@ from umbp.backends.base import HostSite, Prefix, PrefixUse
 from umbp.backends.shared import SharedPoolBackend
 from umbp.backends.sharing import probe
 from umbp.backends.sharing.settings import PoolSettings
+from umbp.cli.main import main
 from umbp.doctor import shared_pool
 from umbp.doctor.finding import Level
 from umbp.errors import BackendError, ConfigError
@@ -112,6 +113,18 @@ def test_old_and_new_engines_share_kv_and_resets_also_after_a_change_of_server(h
     for rank, one in enumerate(ranks):
         assert one.restore(prompt(1, epoch=epoch, rank=rank)) == 16
         assert ask(f"ranks[{rank}].restore(prompt(2, {epoch=}, {rank=}))") == 16
+
+
+def test_the_reset_command_reaches_an_old_engine_through_an_old_server(host, old):
+    host.serve(release=old, **host.disk())
+    ask, source = start_old_engine(host, old), epoch_of(host)
+    seen = {ask("source.advance()")}
+    for target in (host.address, host.folder / "disk") * 2:
+        assert main(["reset", str(target)]) == 0
+        epoch = ask("source.current()")
+        assert source.current() == epoch not in seen
+        seen.add(epoch)
+    assert ask("source.advance()") == source.current() not in seen
 
 
 def test_an_old_engine_hears_from_a_new_server_that_the_disk_lacks_its_reset(host, old):

@@ -17,7 +17,7 @@ NO_PATCHES = {
     "backends/mori/": "argtypes restype environ cache_remote_fetches distributed dram_page_size "
     "enabled local_first node_id numa_nodes page_size ranged_locality_prefetch "
     "ranged_scratch_size standalone_process",
-    "backends/cache/disk/inventory.py": "width",
+    "stored/inventory.py": "width",
     "check/report.py": "width",
     "sizing/run.py": "__context__",
     "connector/identity/tensor_use.py": "_getframe",

@@ -29,6 +29,11 @@ _NAME_DIGITS: Final = 12
 class Address(UnixAddress):
     """The address of a server of backend ``shared``."""
 
+    @property
+    def is_default(self) -> bool:
+        """Whether the socket has a name as ``default_address`` gives it."""
+        return self.path.match(f"shared-{'[0-9a-f]' * _NAME_DIGITS}.sock")
+
     def beside(self, suffix: str | int) -> Path:
         return self.path.with_name(f"{self.path.name}.{suffix}")
 

@@ -52,7 +52,7 @@ class ServerDisk:
             if (folder := self._open()) is not None:
                 folder.save_manifest(label.namespace, label.manifest, label.model)
             elif self._path:
-                _ask(self._options.address_for(b""), label)
+                ask_to_save(self._options.address_for(b""), label)
 
         with self._without_disk():
             self._bounded(save)
@@ -104,7 +104,7 @@ class ServerDisk:
             save_reset(self._options.epoch_path, folder)
         elif server is None:
             raise BackendUnavailable("no server runs, and this engine does not see the disk")
-        elif not _ask(address, None).is_saved:
+        elif not ask_to_save(address, None).is_saved:
             raise BackendUnavailable("the server has not confirmed it")
 
     def _find_server(self) -> tuple[Address, PoolSettings | None]:
@@ -147,6 +147,7 @@ class ServerDisk:
             logger.info("this engine starts without reading the disk in %s: %s", self._path, error)
 
 
-def _ask(address: Address, label: Label | None) -> Welcome:
+def ask_to_save(address: Address, label: Label | None) -> Welcome:
+    """Has a server save a label on its disk, or else the last reset."""
     with contextlib.closing(ServerLink(address, threading.Event())) as link:
         return link.run(Errand(VERSION, is_errand=True, label=label), _CALL_S)

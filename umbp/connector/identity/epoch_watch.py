@@ -71,6 +71,11 @@ class EpochWatch(EpochSource):
             self.read_again()
         return self._epoch
 
+    def common_epoch(self) -> int:
+        """Like ``current``, for the epoch that only a reset of all namespaces ends."""
+        self.current()
+        return self._file.common_epoch
+
     def read_again(self) -> Future[None]:
         """Queues a read of the epoch file, unless one is still queued. Returns its future."""
         self._asked_s = time.monotonic()

@@ -28,7 +28,8 @@ class Resets:
     """Changes the core's epoch. It is also umbp's ``PinOwner`` for vLLM's own resets.
 
     Attributes:
-        model_version: Of the last ``ModelChange``. After one, the engine shares no epoch.
+        model_version: Of the last ``ModelChange``. After one, the engine shares no epoch, and
+            follows only the resets of all namespaces, as by ``umbp reset``.
         last_job_id: Transfers up to this one were open when vLLM last reset its own cache.
     """
 
@@ -38,6 +39,7 @@ class Resets:
     _invalidation: Invalidation
     model_version: int = attrs.field(default=0, init=False)
     last_job_id: int = attrs.field(default=0, init=False)
+    _common_epoch: int = attrs.field(default=0, init=False)
     # The reads of the epoch that new requests wait for, and the newest unless a step has waited.
     _reads: dict[Future[None], set[str]] = attrs.field(factory=dict, init=False)
     _new_read: Future[None] | None = attrs.field(default=None, init=False)
@@ -61,24 +63,32 @@ class Resets:
         return True
 
     def newer_epoch(self) -> int | None:
-        """Returns the epoch of the shared pool, if another engine has reset it."""
-        if self._shared_epoch is None or self.model_version:
+        """Returns the epoch to begin, if another engine or a command has reset the pool."""
+        if self._shared_epoch is None:
             return None
+        if self.model_version:
+            return secrets.randbits(52) if self._read_common() != self._common_epoch else None
         epoch = self._shared_epoch.current()
         return epoch if epoch != self._driver.core.epoch else None
 
     def follow_others(self) -> None:
+        common_epoch = self._read_common() if self.model_version else 0
         if (epoch := self.newer_epoch()) is not None:
+            self._common_epoch = common_epoch
             self._invalidation.raise_epoch(epoch, has_old_kv=True)
         if isinstance(self._shared_epoch, EpochWatch):
             self._shared_epoch.log_changes()
+
+    def _read_common(self) -> int:
+        watch = self._shared_epoch
+        return watch.common_epoch() if isinstance(watch, EpochWatch) else 0
 
     def arrived(self, request_id: str) -> None:
         """Starts a read of the shared epoch file, for which a new request will wait.
 
         So the request sees every reset that has ended before it came. It waits for no late read.
         """
-        if isinstance(self._shared_epoch, EpochWatch) and not self.model_version:
+        if isinstance(self._shared_epoch, EpochWatch):
             self._new_read = read = self._shared_epoch.read_again()
             self._reads = {one: ids for one, ids in self._reads.items() if not one.done()}
             if not self._shared_epoch.is_late():
@@ -124,6 +134,8 @@ class Resets:
         if change.version <= self.model_version:
             return  # Another rank has reported it.
         self.model_version, core = change.version, self._driver.core
+        if not self._common_epoch:
+            self._common_epoch = self._read_common()
         has_old_kv = change.has_old_kv or core.local_cache_is_stale
         self._invalidation.raise_epoch(secrets.randbits(52), has_old_kv=has_old_kv)
         if core.local_cache_is_stale:

@@ -149,8 +149,7 @@ class Segment:
 
     def written_s(self) -> float:
         """Returns when an object was last written to this segment."""
-        found = _stat(self.data_path)
-        return found.st_mtime if found else 0.0
+        return written_s(self.data_path)
 
     def used_slots(self) -> list[int]:
         slots: list[int] = np.flatnonzero(self.ids).tolist()
@@ -243,6 +242,11 @@ def write_whole(file: int, content: bytes) -> None:
 def file_bytes(stem: Path) -> int:
     """Returns the size of both files of a segment."""
     return sum(_file_bytes(stem.with_suffix(suffix)) for suffix in SUFFIXES)
+
+
+def written_s(stem: Path) -> float:
+    found = _stat(stem.with_suffix(".data"))
+    return found.st_mtime if found else 0.0
 
 
 def delete(stem: Path) -> None:

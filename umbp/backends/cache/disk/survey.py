@@ -30,6 +30,7 @@ class StoredKV:
         is_current: False if no engine can find the objects, for example after a reset.
         model: Empty, and ``manifest`` is None, if the disk has no manifest. Format 1 had none.
         releases: Those of umbp that have written the namespace, in their order.
+        used_s: When an engine last stored or used one of the objects, by the wall clock.
     """
 
     namespace: bytes
@@ -40,6 +41,7 @@ class StoredKV:
     releases: tuple[str, ...]
     object_count: int
     size_bytes: int
+    used_s: float = attrs.field(default=0.0, eq=False)
 
 
 def survey(folder: DiskFolder, dp_index: int | None = None) -> list[StoredKV]:
@@ -58,6 +60,7 @@ def survey_ranks(folder: DiskFolder, rank_folders: list[Path]) -> list[StoredKV]
     current = functools.cache(functools.partial(current_epochs, folder))
     counts: Counter[_Kind] = Counter()
     sizes: Counter[_Kind] = Counter()
+    used_s: defaultdict[_Kind, float] = defaultdict(float)
     # Format 1 may have several copies of an object. These are the ids, by kind and size.
     copies: defaultdict[tuple[_Kind, int], list[npt.NDArray[np.uint64]]] = defaultdict(list)
     for stem in (stem for path in rank_folders for stem in segments.stems(path)):
@@ -71,7 +74,10 @@ def survey_ranks(folder: DiskFolder, rank_folders: list[Path]) -> list[StoredKV]
         if table is None or table.format == UNREADABLE:
             sizes[b"", UNREADABLE, False] += segments.file_bytes(stem)
             continue
-        for kind, size_bytes, ids in _kinds(table, current):
+        for kind, size_bytes, is_like in _kinds(table, current):
+            ids, used_ns = table.records["id"][is_like], table.records["used_ns"][is_like].max()
+            # Format 1 has no times.
+            used_s[kind] = max(used_s[kind], int(used_ns) / 1e9 or segments.written_s(stem))
             if table.format == 1:
                 copies[kind, size_bytes].append(ids)
             else:
@@ -82,17 +88,17 @@ def survey_ranks(folder: DiskFolder, rank_folders: list[Path]) -> list[StoredKV]
         counts[kind] += count
         sizes[kind] += count * size_bytes
     return [
-        StoredKV(*kind, *folder.load_manifest(kind[0]), counts[kind], size_bytes)
+        StoredKV(*kind, *folder.load_manifest(kind[0]), counts[kind], size_bytes, used_s[kind])
         for kind, size_bytes in sizes.most_common()
     ]
 
 
 def _kinds(
     table: Table, current: Callable[[bytes], set[int]]
-) -> Iterator[tuple[_Kind, int, npt.NDArray[np.uint64]]]:
+) -> Iterator[tuple[_Kind, int, npt.NDArray[np.bool_]]]:
     """Groups a segment's objects by size and kind, which is (namespace, format, is current).
 
-    Yields (kind, size of each object, ids) for each group.
+    Yields (kind, size of each object, which records it has) for each group.
     """
     records, count = table.records, len(table.records)
     sizes = (
@@ -107,7 +113,7 @@ def _kinds(
         is_like = is_left & (sizes == sizes[at]) & (is_current == is_current[at])
         is_like &= namespaces == namespaces[at]
         kind = (namespaces[at].tobytes(), table.format, bool(is_current[at]))
-        yield kind, int(sizes[at]), records["id"][is_like]
+        yield kind, int(sizes[at]), is_like
         is_left &= ~is_like
 
 

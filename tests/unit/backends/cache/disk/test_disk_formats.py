@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Disks of earlier releases open whole, those of later ones stay untouched, and listing is safe."""
 
+import re
 import shutil
 from pathlib import Path
 
@@ -137,9 +138,9 @@ def test_listing_changes_nothing(tmp_path, capsys, change, shown):
 
 
 def test_the_command_names_models_and_deletes_only_what_no_engine_uses(tmp_path, capsys):
-    def shown(*flags):
-        assert main(["disk", str(tmp_path), *flags]) == 0
-        return " ".join(capsys.readouterr().out.split())
+    def shown(*flags, status=0):
+        assert main(["disk", str(tmp_path), *flags]) == status
+        return re.sub(r" \d+ s ago", "", " ".join(capsys.readouterr().out.split()))
 
     assert main(["disk", str(tmp_path)]) == 2
     model = "/models" * 20 + "/Qwen3-8B"
@@ -148,7 +149,7 @@ def test_the_command_names_models_and_deletes_only_what_no_engine_uses(tmp_path,
         open_folder(tmp_path).save_manifest(NAMESPACE, {}, model)
         rig.write(prompt(0, 4, epoch=epochs.current()))
         rig.write(prompt(0, 16, epoch=epochs.advance()))
-        assert "dp0-rank0: in use" in shown("--remove")
+        assert "dp0-rank0: in use" in shown("--remove", status=1)
         assert f"dp0-rank0 {model} 000102030405 2 16 256 KiB unknown in use" in shown()
     assert "4 64 KiB unknown from before a reset" in shown()
     assert "dp0-rank0: deleted" in shown("--remove")

@@ -1,0 +1,2 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Lists, deletes and resets stored KV, from outside the engines."""

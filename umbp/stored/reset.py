@@ -1,0 +1,241 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Runs ``umbp reset``: begins a new epoch for all namespaces of a pool and of its disk.
+
+Every key has its epoch, and an engine reads its epoch file for each new request. So a reset needs
+no port, and no engine to answer. The engines of a server follow the file beside its socket, and
+those of ``memory`` the one on their disk. See ``umbp.backends.sharing.epochs``.
+"""
+
+import contextlib
+import os
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from umbp.backends.cache.disk import segments
+from umbp.backends.cache.disk.folder import DiskFolder, find_folders, is_locked, own_folder
+from umbp.backends.cache.disk.mounts import missing_mount
+from umbp.backends.cache.disk.survey import epochs
+from umbp.backends.epoch_file import EpochTable, read_table, reset_each
+from umbp.backends.host.servers import SCHEME
+from umbp.backends.mori.server import address as standalone
+from umbp.backends.sharing.address import Address, default_epoch_path, default_servers
+from umbp.backends.sharing.epochs import mount_record_path, save_reset
+from umbp.backends.sharing.server_disk import ask_to_save
+from umbp.backends.sharing.settings import PoolSettings
+from umbp.errors import BackendError, ConfigError
+from umbp.options import format_size
+from umbp.stored.holders import Holder, holders_of
+from umbp.stored.removal import remove
+from umbp.utils.console import say
+from umbp.utils.shell import shell_word
+from umbp.utils.timeouts import bounded_call, wait_until_solved
+
+_VOLUME_S: Final = 120.0
+"""How long the reset of one pool or disk may take. Its volume may hang."""
+
+_SERVER_S: Final = 5.0
+"""How long a server may take to pass a disk's reset on. It looks twice a second."""
+
+_OTHER_POOLS: Final = (
+    "for another pool, name the value of its option disk_path or address; the backends embedded "
+    "and memory without a disk are cleared only by a restart, and distributed by a restart with a "
+    "new key_namespace"
+)
+_ERRORS: Final = (OSError, BackendError, ConfigError, RuntimeError)
+
+
+def reset(given: str) -> int:
+    """Resets the disk or the pool that is ``given``, or else those at default addresses.
+
+    Returns 1 if KV from before may still be served, now or after a restart.
+    """
+    run = _Reset()
+    path = Path(os.path.abspath(os.path.expanduser(given.removeprefix(SCHEME))))
+    if not given:
+        works = [partial(run.pool, address) for address in _default_pools()]
+    elif given.startswith(SCHEME) or bounded_call(path.is_socket, _VOLUME_S, f"{path} is silent"):
+        works = [partial(run.pool, Address(path))]
+    else:
+        works = [partial(run.disk, path)]
+    for work in works:
+        with run.noting(work.args[0]):
+            bounded_call(work, _VOLUME_S, "its volume has not answered")
+    if not run.has_said:
+        where = f"{given} has no KV of umbp" if given else "no pool runs at a default address"
+        raise ConfigError(f"{where}; {_OTHER_POOLS}")
+    if not given:
+        say(f"nothing else was reset; {_OTHER_POOLS}")
+    return int(run.has_failed)
+
+
+class _Reset:
+    """Resets pools and disks. Prints whom it has reached, and what it may not have cleared."""
+
+    def __init__(self) -> None:
+        self.has_said = self.has_failed = False
+        # What this command has written to the files beside sockets. Servers may share one.
+        self._tables: dict[Path, EpochTable] = {}
+        self._folders: set[DiskFolder] = set()
+
+    def pool(self, address: Address) -> None:
+        """Resets a server's pool, and its disk. The server may have ended."""
+        with contextlib.suppress(FileNotFoundError):
+            _require_ours(address.path.parent, str(address))
+        settings = PoolSettings.read(address)
+        path = _epoch_path(address, settings)
+        if settings is None and not path.exists():
+            if address.is_default and address.listener() is not None:
+                self._fail(address, "its server is starting; repeat the reset")
+            return
+        if path not in self._tables:
+            self._tables[path] = reset_each(path)
+        self._say(f"reset the pool at {address}; {_reached(holders_of(path))}")
+        if settings is None:
+            if not standalone.ServerAddress(address.path).socket_files[1].exists():
+                self._fail(address, "its server has ended; if it had a disk, name that disk_path")
+        elif settings.disk_path:
+            with self.noting(f"the disk in {settings.disk_path}"):
+                self._disk_of(address, settings, path)
+
+    def disk(self, disk_path: Path) -> None:
+        """Resets this user's folder in a ``disk_path``, and the pools that use it."""
+        records = None, mount_record_path(default_epoch_path(str(disk_path)))
+        if problem := next(filter(None, (missing_mount(disk_path, one) for one in records)), ""):
+            self._fail(disk_path, f"{problem}; then repeat the reset")
+        folders = find_folders(disk_path)
+        for address in default_servers():
+            settings = PoolSettings.read(address)
+            if settings and (settings.disk_path == str(disk_path) or _among(folders, settings)):
+                with self.noting(address):
+                    self.pool(address)
+        for folder in folders:
+            with self.noting(folder.path):
+                if folder != own_folder(disk_path):
+                    _require_ours(folder.path, str(folder.path))
+                self._clear(folder)
+
+    @contextlib.contextmanager
+    def noting(self, what: object) -> Iterator[None]:
+        try:
+            yield
+        except _ERRORS as error:
+            is_ours = isinstance(error, ConfigError)
+            reason = getattr(error, "strerror", None) or error
+            self._fail(what, f"{reason}" + "; repeat the reset once that is mended" * (not is_ours))
+
+    def _disk_of(self, address: Address, settings: PoolSettings, path: Path) -> None:
+        folders = []
+        with contextlib.suppress(OSError):
+            folders = find_folders(settings.disk_path)
+        if folder := _among(folders, settings):
+            self._clear(folder, path)
+        elif not settings.disk_inode or address.listener() is None:
+            raise ConfigError("no server has it open; name that disk_path, once it is mounted")
+        elif ask_to_save(address, None).is_saved:
+            self._say(f"reset the disk in {settings.disk_path}, through its server")
+        else:
+            raise ConfigError("the server has not confirmed the reset; run this command beside it")
+
+    def _clear(self, folder: DiskFolder, source: Path | None = None) -> None:
+        """Resets a disk's folder, once. ``source`` is a server's epoch file that has the reset."""
+        if folder in self._folders:
+            return
+        self._folders.add(folder)
+        if folder.is_newer:
+            raise ConfigError(f"it has format {folder.format}; use a newer umbp")
+        written = self._tables[source] if source else None
+        tables = filter(None, (read_table(folder.epoch_path), written))
+        foreign = folder.marked_epochs() - {at for one in tables for at in one.epochs.values()}
+        if source:
+            save_reset(source, folder)
+        # The disk may have epochs of namespaces that the server's file has not listed.
+        if written is None or read_table(folder.epoch_path) != written:
+            reset_each(folder.epoch_path)
+            if source:
+                save_reset(source, folder)
+        users = self._await_users(folder, [source] if source else [])
+        freed = sum(remove(path).size_bytes for path in folder.rank_folders().values())
+        deleted = f"; deleted {format_size(freed)} that no engine had in use" * bool(freed)
+        if foreign and _has_objects(folder, foreign):
+            raise ConfigError(
+                "an engine whose scheduler is on another host has KV here; run this command on "
+                "that host, which reaches all ranks"
+            )
+        self._say(f"reset the disk in {folder.path}; {_reached(users)}{deleted}")
+
+    def _await_users(self, folder: DiskFolder, known: Sequence[Path]) -> set[Holder]:
+        """Waits until each server with this disk has its epochs. Returns who follows these.
+
+        ``known`` stands for the epoch file of a server that has not opened its own yet.
+        """
+        servers: list[Holder] = []
+        what = f"the pool that uses {folder.path}"
+
+        def is_late(server: Holder) -> bool:
+            return read_table(folder.epoch_path) not in map(read_table, server.epoch_paths or known)
+
+        def problem() -> str | None:
+            servers[:] = holders_of(folder.path)  # Only a server keeps the folder open.
+            return next((f"its server, {one}, is late" for one in servers if is_late(one)), None)
+
+        try:
+            wait_until_solved(problem, time.monotonic() + _SERVER_S, lambda: None)
+        except BackendError as error:
+            self._fail(what, f"{error}; name that server's address")
+        paths = {path for one in servers if not is_late(one) for path in one.epoch_paths}
+        users = {one for path in (folder.epoch_path, *known, *paths) for one in holders_of(path)}
+        if not (users or servers) and any(map(is_locked, folder.rank_folders().values())):
+            self._fail(what, "this command cannot see its process; repeat it in that container")
+        return users
+
+    def _say(self, line: str) -> None:
+        self.has_said = True
+        say(line)
+
+    def _fail(self, what: object, why: str) -> None:
+        self.has_failed = True
+        self._say(f"KV may remain in {what}: {why}")
+
+
+def _default_pools() -> list[Address]:
+    of_mori = Address(standalone.parse_address("").path)
+    return sorted(default_servers(), key=str) + [of_mori] * (of_mori.listener() is not None)
+
+
+def _epoch_path(address: Address, settings: PoolSettings | None) -> Path:
+    """Returns the file that the engines of a server of ``shared`` or ``standalone`` follow."""
+    if address.beside("epoch").exists():
+        return address.beside("epoch")
+    if settings and address.is_default:
+        return address.path.with_name(default_epoch_path(settings.disk_path).name)
+    if settings:
+        return address.beside("epoch")
+    return standalone.ServerAddress(address.path).beside(".epoch")
+
+
+def _among(folders: Sequence[DiskFolder], settings: PoolSettings) -> DiskFolder | None:
+    """Returns the server's folder. In a container, the server's path may lead to another one."""
+    return next((one for one in folders if one.path.stat().st_ino == settings.disk_inode), None)
+
+
+def _require_ours(folder: Path, name: str) -> None:
+    """Refuses another user's folder, even for root: its engines could not read root's files."""
+    if (owner := folder.stat().st_uid) != os.geteuid():
+        command = f"umbp reset {shell_word(name)}"
+        raise ConfigError(f"it belongs to user {owner}; as that user, run {command}")
+
+
+def _has_objects(folder: DiskFolder, wanted: set[int]) -> bool:
+    stems = (stem for path in folder.rank_folders().values() for stem in segments.stems(path))
+    tables = (segments.read_table(stem).records for stem in stems)
+    return any(wanted.intersection(epochs(one[one["id"] != 0]).tolist()) for one in tables)
+
+
+def _reached(holders: Iterable[Holder]) -> str:
+    names = [str(one) for one in sorted(holders)]
+    if not names:
+        return "no process that this command can see uses it"
+    return f"reached process{'es' * (len(names) > 1)} {', '.join(names)}"
