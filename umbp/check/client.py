@@ -17,6 +17,7 @@ from umbp.errors import UmbpError
 _LINE_BYTES: Final = 16 << 20
 """The first event of an answer repeats the prompt."""
 _CONNECT_S: Final = 10.0
+_COMPLETIONS: Final = "/v1/completions"
 
 
 class ServerError(UmbpError, RuntimeError):
@@ -74,9 +75,7 @@ class Client:
         }
         body, answer = aiohttp.JsonPayload(request), ModelAnswer(len(prompt))
         asked_s = time.perf_counter()
-        # A stream has no limit in all, and its comments prove nothing. The caller watches tokens.
-        limit = aiohttp.ClientTimeout(sock_connect=self._session.timeout.sock_connect)
-        async with self._request("POST", "/v1/completions", body, limit) as response:
+        async with self._request("POST", _COMPLETIONS, body) as response:
             async for line in response.content:
                 if not line.startswith(b"data: {"):
                     continue
@@ -114,19 +113,19 @@ class Client:
 
     @asynccontextmanager
     async def _request(
-        self,
-        method: str,
-        path: str,
-        body: aiohttp.Payload | None = None,
-        limit: aiohttp.ClientTimeout | None = None,
+        self, method: str, path: str, body: aiohttp.Payload | None = None
     ) -> AsyncIterator[aiohttp.ClientResponse]:
+        limit = self._session.timeout
+        if path == _COMPLETIONS:
+            # Keep-alives make any limit on bytes useless, so the caller watches the tokens.
+            limit = aiohttp.ClientTimeout(sock_connect=limit.sock_connect)
         async with self._session.request(
             method,
             self.url + path,
             data=body,
             headers=self.headers,
             allow_redirects=False,
-            timeout=limit or self._session.timeout,
+            timeout=limit,
         ) as response:
             if response.status != 200:
                 raise ServerError(f"{path} answers {await _refusal(response)}", response.status)

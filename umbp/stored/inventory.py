@@ -146,9 +146,11 @@ def _rows(folder: DiskFolder) -> Iterator[_Row]:
     known = [kv for stored in found.values() for kv in stored if kv.manifest]
     known.sort(key=lambda kv: -kv.used_s)
     for path, stored in found.items():
-        for kv in stored or [None]:
+        if not stored:
+            yield _Row(path, is_locked(path), None)
+        for kv in stored:
             # The last used namespace of the same model, or else of any.
-            kin = [one for one in known if kv and one.model == kv.model]
+            kin = [one for one in known if one.model == kv.model]
             if len({one.namespace for one in kin}) < 2:
                 kin = known
             yield _Row(path, is_locked(path), kv, kin[0] if kin else None)

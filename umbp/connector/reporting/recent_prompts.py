@@ -50,6 +50,10 @@ class SeenPrompt:
     continued_tokens: int
     parting: Parting | None = None
 
+    @property
+    def keys(self) -> list[int | bytes]:
+        return [*self.sketch, self.end_hash]
+
 
 class RecentPrompts:
     """Compares each prompt with the last ``_PROMPTS_KEPT`` prompts of this engine."""
@@ -111,11 +115,11 @@ class RecentPrompts:
         elif len(self._prompts) == _PROMPTS_KEPT:
             self._forget(next(iter(self._prompts)))
         self._prompts[request_id] = seen
-        self._owners.update(dict.fromkeys((*seen.sketch, seen.end_hash), seen))
+        self._owners.update(dict.fromkeys(seen.keys, seen))
 
     def _forget(self, request_id: str) -> None:
         old = self._prompts.pop(request_id)
-        for key in (*old.sketch, old.end_hash):
+        for key in old.keys:
             if self._owners.get(key) is old:
                 del self._owners[key]
 
