@@ -124,6 +124,8 @@ def _in_order(
     """Requests with equal times keep the order of their stream. The oldest stream comes first."""
     values = times.values
     streams = [_oldest_first(stream, values) for stream in _streams(entries, values)]
+    if times.note:
+        notes.warn(times.note)
     if times.warning:
         notes.warn_of_misreading(times.warning)
     if times.lacks_date and _may_cover_days(entries, streams, values):

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Reads the times of a log, however they are spelled.
 
-A spelling with two meanings, such as 01/02/2026, is refused if the result depends on the meaning.
+A spelling with two meanings, such as 01/02/2026, is refused if the order depends on the meaning.
 """
 
 import contextlib
@@ -61,12 +61,16 @@ _Reading = Callable[[str], _Time]
 
 
 class Times(NamedTuple):
-    """``values`` has the readable times by their index. ``warning`` says why they may mislead."""
+    """``values`` has the readable times by their index. ``warning`` says why they may mislead.
+
+    ``note`` names an assumption on which their order does not depend.
+    """
 
     values: dict[int, float]
     unit_s: float | None = 1  # None: plain numbers, whose unit nothing has named.
     lacks_date: bool = False
     warning: str = ""
+    note: str = ""
 
 
 def read_times(
@@ -76,7 +80,8 @@ def read_times(
     unit_s = UNITS_S.get(time_format)
     time_format = "" if time_format in UNITS_S else time_format
     texts = list({stamp.strip(): None for _, stamp in stamps if isinstance(stamp, str)})
-    ways = _readings(texts, time_format, stamps)
+    is_day_first, note = (False, "") if time_format else _order_of_dates(texts, stamps)
+    ways = _readings(texts, time_format, is_day_first=is_day_first)
     readings = [_read_all(stamps, reading, unit_s, progress) for reading in ways]
     times, *rivals = (found for found in readings if len(found) == max(map(len, readings)))
     if len(times) * 2 < len(stamps):
@@ -98,12 +103,10 @@ def read_times(
         _refuse_midnight(values, stamps)
     if texts and all(text.endswith("s") for text in texts):
         unit_s = unit_s or 1
-    return Times(values, unit_s if kind == _NUMBER else 1, lacks_date=kind == _NO_DATE)
+    return Times(values, unit_s if kind == _NUMBER else 1, lacks_date=kind == _NO_DATE, note=note)
 
 
-def _readings(
-    texts: Sequence[str], time_format: str, stamps: Sequence[tuple[int, float | str]]
-) -> list[_Reading]:
+def _readings(texts: Sequence[str], time_format: str, *, is_day_first: bool) -> list[_Reading]:
     """Returns the ways in which these times may be meant."""
     if time_format:
         has_day = re.search("%[djcx]", time_format) is not None
@@ -115,29 +118,31 @@ def _readings(
                 datetime.strptime(year + text, code + time_format), has_day=has_day
             )
         ]
-    if any(map(_SHORT_DATE.search, texts)):
-        return [functools.partial(_read, is_day_first=_is_day_first(texts, stamps))]
     if any(re.fullmatch(r"[\d.]+,\d+", text) for text in texts):
         return [_read_with_thousands, _read_with_decimal_comma]
     if "." in "".join(texts) and all(map(_POINTS_IN_THOUSANDS.fullmatch, texts)):
         return [_read, _read_with_decimal_comma]
-    return [_read]
+    return [functools.partial(_read, is_day_first=is_day_first)]
 
 
-def _is_day_first(texts: Sequence[str], stamps: Sequence[tuple[int, float | str]]) -> bool:
-    """Raises ``BadLog`` if short dates can be read in two ways, and are of several days."""
-    found = [_SHORT_DATE.search(text) for text in texts if re.search(r"\d", text)]
-    firsts, marks, seconds, years = ({one[at] for one in found if one} for at in range(1, 5))
-    has_day_first = max(map(int, firsts)) > 12 or marks == {"."}
-    is_one_day = len({one and one[0] for one in found}) == 1
-    is_year_last = len(years) == 1 or len(min(years)) == 4
-    if is_one_day or (is_year_last and has_day_first != (max(map(int, seconds)) > 12)):
-        return has_day_first
+def _order_of_dates(
+    texts: Sequence[str], stamps: Sequence[tuple[int, float | str]]
+) -> tuple[bool, str]:
+    """Returns whether short dates begin with the day, and a note if they need not."""
+    if not (found := list(filter(None, map(_SHORT_DATE.search, texts)))):
+        return False, ""
+    firsts, seconds, years = ({int(one[at]) for one in found} for at in (1, 3, 4))
+    is_day_first = max(firsts) > 12 or found[0][2] == "."
+    if (len(years) == 1 or min(years) > 99) and is_day_first != (max(seconds) > 12):
+        return is_day_first, ""
     number, stamp = next(pair for pair in stamps if _SHORT_DATE.search(str(pair[1])))
-    raise BadLog(
+    message = (
         f"line {number}: in {stamp!r}, the day or the month may come first; say which with "
         "--time-format, such as '%d/%m/%Y %H:%M' or '%m/%d/%Y %H:%M'"
     )
+    if len(years) > 1 or min(len(firsts), len(seconds)) > 1:
+        raise BadLog(message)
+    return len(seconds) == 1, f"{message}; umbp has taken all dates for days of one month"
 
 
 def _read_all(

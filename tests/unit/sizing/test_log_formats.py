@@ -295,9 +295,6 @@ REFUSED = {
     + table().encode(),
     "workbook": zipped("", ["[Content_Types].xml", "xl/workbook.xml"]),
     "in '26/02/01 01:00', the day or": at_times("{:%y/%m/%d %H:%M}".format),
-    "in '01/03/2026', the day or the month": json_lines(
-        changed("timestamp", lambda at: f"01/0{3 + at // 20}/2026")
-    ),
     "'3 Mai 2026 10:00' cannot be read": table(changed("timestamp", lambda _: "3 Mai 2026 10:00")),
     "cannot be read: CRC.*; try to unpack": gzip.compress(table().encode())[:-8] + bytes(8),
 }
@@ -308,6 +305,13 @@ def test_an_unclear_log_is_refused_with_the_cause(read, cause):
     with pytest.raises(ConfigError, match=cause) as refusal:
         read(REFUSED[cause])
     assert "\n" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("spelling", ["%d/%m/%Y %H:%M", "%m/%d/%y %H:%M"])
+def test_dates_whose_two_readings_give_one_order_are_of_one_month(read, spelling):
+    log = read(at_times(f"{{:{spelling}}}".format, datetime(2026, 12, 3)))
+    assert (replayed(log), log.span_s) == (REPLAYED, 32 * 3600)
+    assert "say which with --time-format" in log.notes.warnings[0]
 
 
 def test_the_user_settles_what_is_unclear(read):
