@@ -169,7 +169,7 @@ def _notes(values: Mapping[str, int], engines: Sequence[Engine]) -> Iterator[str
     elif (count := max(pools.values(), default=0)) > 1:
         yield (
             f"Engines of one model and one host use {count} pools of the backend shared. If they "
-            'should share one, "second pool" in their logs names the setting that differs.'
+            "should share one, the warning at the later engine's start names what differs."
         )
     if old := sum(not one.sums_up for one in engines):
         yield (

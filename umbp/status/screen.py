@@ -96,10 +96,10 @@ def _tokens(findings: Findings) -> Iterator[str]:
 def _fill(fill: Fill | None, plural: str) -> str:
     if fill is None:
         return ""
-    size = format_size(fill.capacity_bytes) + f" in {fill.count} {plural}" * (fill.count > 1)
+    size, count = format_size(fill.capacity_bytes), f", in {fill.count} {plural}" * (fill.count > 1)
     if fill.used_bytes is None:
-        return f"{size}; this backend does not say how much is in use"
-    return f"{percent(fill.used_bytes / fill.capacity_bytes)} of {size} in use"
+        return f"{size}{count}; this backend does not say how much is in use"
+    return f"{percent(fill.used_bytes / fill.capacity_bytes)} of {size} in use{count}"
 
 
 def _size(size: Size | None) -> Iterator[str]:

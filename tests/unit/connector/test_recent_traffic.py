@@ -13,7 +13,7 @@ from umbp.connector.reporting.faults import LATELY_S, Fault
 from umbp.connector.reporting.metric_table import MEASURED, prefilled, reported_as, returned
 from umbp.connector.reporting.recent import RecentTraffic
 from umbp.connector.reporting.size_verdict import Evidence, SizeVerdict, judge, verdict_of
-from umbp.connector.reporting.status_log import StatusLog, status_line
+from umbp.connector.reporting.status_log import WARNS_AFTER, StatusLog, status_line
 
 WALL_S = 1_800_000_000
 
@@ -80,7 +80,7 @@ SIZES = {
     "failed lookups and misses": (FULL | prefill(20, 60, 20), SMALL),
     "a broken disk": (FULL | MANY | {"disk_is_failing": 1}, UNKNOWN),
     "a damaged disk": (FULL | MANY | {"objects_damaged": 1}, UNKNOWN),
-    "a disk that another engine holds": (POOL | prefill(0, 100) | {"disk_is_held": 1}, UNKNOWN),
+    "a disk that another engine holds": (FULL | MANY | {"disk_is_held": 1}, UNKNOWN),
     "a restart": (FULL | prefill(0, 100) | BLIND, UNKNOWN),
     "misses after a restart": (FULL | MANY | BLIND, SMALL),
     "standalone": (MORI | prefill(0, 0, 100), UNKNOWN),
@@ -117,10 +117,10 @@ def test_an_hour_of_traffic_replaces_the_verdict():
     assert 59 * 200 <= engine.gauges["recent_prefill"] <= 60 * 200
 
 
-def test_a_short_wait_for_the_disk_leaves_only_its_own_tokens_unknown():
+def test_a_short_blind_spot_leaves_only_its_own_tokens_unknown():
     engine = Engine()
-    assert engine.after(1, POOL | prefill(0, 100) | {"disk_is_held": 1}) is UNKNOWN
-    assert engine.after(1, REUSE | prefill(0, 2000) | {"disk_is_held": 0}) is ENOUGH
+    assert engine.after(1, POOL | prefill(0, 100) | BLIND) is UNKNOWN
+    assert engine.after(1, REUSE | prefill(0, 2000) | dict.fromkeys(BLIND, 0)) is ENOUGH
 
 
 def test_a_state_of_the_disk_counts_after_it_has_ended():
@@ -214,10 +214,15 @@ def test_only_what_umbp_has_loaded_for_a_prompt_counts_as_restored(more, said):
     assert said in status_line(gauges_after(TRAFFIC | more), WALL_S)
 
 
-def test_a_pool_that_is_too_small_gets_one_warning(caplog):
-    log = StatusLog()
-    for values in (FULL | FEW, TRAFFIC, FULL | FEW, TRAFFIC):
-        log.note(gauges_after(values))
+def test_a_pool_that_is_too_small_gets_one_warning_after_some_traffic(caplog):
+    log, engine = StatusLog(), Engine()
+    for values in [TRAFFIC] * (WARNS_AFTER - 1) + [{}] * 99:
+        engine.after(1, values)
+        log.note(engine.gauges)
+    assert not caplog.records
+    for _ in range(99):
+        engine.after(1, TRAFFIC)
+        log.note(engine.gauges)
     (record,) = caplog.records
     assert record.levelno == logging.WARNING
     assert "too small. A larger pool would have restored 37 % of" in record.getMessage()

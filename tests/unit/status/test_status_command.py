@@ -175,7 +175,7 @@ def test_prompts_that_part_early_lead_to_umbp_explain(serve, status, on_gpu):
 
 
 def test_a_held_disk_is_named_and_no_prompt_is_blamed(serve, status):
-    found = status(*serve(page(traffic(0, 800, 0, 0) | POOL | {"disk_is_held": 1})))
+    found = status(*serve(page({prefilled("unknown"): 800, "disk_is_held": 1} | POOL)))
     assert "Disk state held" in found["screen"]
     assert Fault.DISK_UNUSED.rule.next_step in found["screen"]
     assert "explain" not in found["screen"]

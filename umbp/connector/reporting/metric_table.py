@@ -478,8 +478,7 @@ METRICS: Final = (
         "recent_prefill_tokens",
         {recent(cause): cause for cause in CAUSES},
         "Prefill tokens of the last hour of traffic, by the causes of `prefill_tokens_total`. Here "
-        "`unknown` also replaces `other` while another engine holds the disk, or while "
-        "`disk_has_unseen_misses` is 1.",
+        "`unknown` also replaces `other` while `disk_has_unseen_misses` is 1.",
         labels="cause",
     ),
     _gauge(

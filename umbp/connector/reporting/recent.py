@@ -117,8 +117,8 @@ class RecentTraffic:
     def _sights(self, now: _Values, rise: _Rise) -> dict[str, int]:
         """Returns what the gauges show now. It is counted, so that it stays known for an hour."""
         used = now["bytes_stored"] if self._counts_stored else now["pool_used_bytes"]
-        # The history lacks the prompts of such a disk, so it takes their reuse for new text.
-        is_blind = now["disk_has_unseen_misses"] or now[DiskState.HELD.gauge]
+        # The history lacks the prompts that such a disk has evicted, and takes them for new text.
+        is_blind = now["disk_has_unseen_misses"]
         return {
             "saw_full_pool": used > FULL_SHARE * now["pool_capacity_bytes"] > 0,
             "saw_disk": now["disk_capacity_bytes"] > 0,

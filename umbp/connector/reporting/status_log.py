@@ -8,6 +8,7 @@ import logging
 import threading
 import time
 from collections.abc import Mapping
+from typing import Final
 
 from umbp.connector.reporting.faults import LATELY_S, Fault
 from umbp.connector.reporting.figures import (
@@ -23,6 +24,9 @@ from umbp.utils.threads import Thread
 
 logger = logging.getLogger(__name__)
 
+WARNS_AFTER: Final = 10
+"""How many reports of new traffic in a row must have a verdict. A few requests prove nothing."""
+
 
 class StatusLog:
     """Warns once of each verdict that costs hits. After ``start``, also logs a periodic line."""
@@ -30,13 +34,18 @@ class StatusLog:
     def __init__(self) -> None:
         self._gauges: Mapping[str, int] = {}
         self._warned: set[SizeVerdict] = set()
+        self._report_count = 0
         self._is_closed = threading.Event()
 
     def note(self, gauges: Mapping[str, int]) -> None:
         """Takes the gauges of ``RecentTraffic`` and of the pool. They must not change later."""
-        self._gauges = gauges
+        before, self._gauges = self._gauges, gauges
         verdict = verdict_of(gauges)
-        if verdict and verdict.costs_hits and verdict not in self._warned:
+        if not (verdict and verdict.costs_hits) or verdict in self._warned:
+            self._report_count = 0
+            return
+        self._report_count += gauges[verdict.gauge] != before.get(verdict.gauge)
+        if self._report_count >= WARNS_AFTER:
             self._warned.add(verdict)
             logger.warning(
                 "size of the pool: %s. A larger pool would have restored %s of the prefill. %s",
