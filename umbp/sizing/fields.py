@@ -60,6 +60,8 @@ _MODELS: Final = (
 )
 _CACHED_TOKENS: Final = ("cache_read_input_tokens", "cache_creation_input_tokens")
 """Anthropic's API does not count these in ``input_tokens``."""
+_OF_LANGFUSE: Final = ("input_cached_tokens", "input_cache_read", "input_cache_creation")
+"""Langfuse counts neither those nor these in ``input``."""
 _HIT_TOKENS: Final = (
     *("cached_tokens", "cached_input_tokens", "input_cached_tokens", "num_cached_tokens"),
     *("cache_read_input_tokens", "cache_read_tokens", "prompt_cache_hit_tokens", "tokens_cached"),
@@ -367,8 +369,9 @@ class Fields:
                 if field not in self.chosen and _plain(name) != _plain(usual):
                     self._notes.warn(f"read the field {name!r} as {usual}")
         input_name = names[positions["input"][0]]
-        prefix, is_split, _ = input_name.rpartition("input_tokens")
-        cached = [prefix + name for name in _CACHED_TOKENS if is_split and prefix + name in inner]
+        prefix, is_split = re.subn("input(_tokens)?$", "", input_name)
+        apart = _CACHED_TOKENS + _OF_LANGFUSE * input_name.endswith(".input")
+        cached = [prefix + name for name in apart if is_split and prefix + name in inner]
         left_out = []
         if not self._cached:
             left_out, cached = [[names.index(name)] for name in cached], []

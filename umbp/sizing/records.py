@@ -120,6 +120,8 @@ class Records:
             if found := self._objects.records(pairs):
                 first = _FIRST_PAIR.search(before)
                 records, before = found, before[: first.end() if first else 0]
+        if not records:
+            self._vllm.inspect(line)
         if is_broken or not records:
             self._notes.skip(number, DAMAGED_JSON if is_broken else NO_REQUEST)
         return records, before

@@ -75,15 +75,16 @@ class VllmLog:
             self.is_seen = True
             if adapter := _ADAPTER.search(line, max(marker_at, 0)):
                 self._adapters[received[1]] = digest(adapter[1])
-        if marker_at >= 0:
-            return self._prompt(number, line, start, marker_at)
+        return self._prompt(number, line, start, marker_at) if marker_at >= 0 else None
+
+    def inspect(self, line: str) -> None:
+        """Takes a line that has no request in any format."""
         self.is_seen |= "(APIServer pid=" in line
         if cut := _CUTS.search(line, 0, 1 << 16):
             raise BadLog(
                 f"vLLM ran with --max-log-len {cut[1]}, which cuts the prompts in its log; run it "
                 "without this flag"
             )
-        return None
 
     def _prompt(
         self, number: int, line: str, start: re.Match[str] | None, marker_at: int

@@ -213,6 +213,24 @@ def test_cached_tokens_with_anthropics_names_count_once(read, text):
     assert (replayed(log), log.notes.misreadings) == (REPLAYED, [])
 
 
+@pytest.mark.parametrize("share", [0.2, 0.9])
+def test_langfuse_counts_cached_tokens_apart(read, share):
+    def usage(length, answer):
+        cached = int(length * share)
+        return {"input": length - cached, "input_cached_tokens": cached, "output": answer}
+
+    rows = [
+        {"start_time": at, "session_id": name, "usage_details": json.dumps(usage(length, answer))}
+        for at, name, length, answer in map(dict.values, ROWS)
+    ]
+    assert replayed(read(quoted_table(rows))) == REPLAYED
+
+
+def test_a_request_may_quote_the_arguments_of_vllm(read):
+    quoted = {"prompt": "non-default args: {'max_log_len': 100}"}
+    assert replayed(read(json_lines(row | quoted for row in ROWS))) == REPLAYED
+
+
 def of_codex(repeats):
     events = []
     for first in range(3):

@@ -2,6 +2,7 @@
 """In vLLM's log, equal token ids share nothing after a different salt, adapter or image."""
 
 import json
+import logging
 
 import pytest
 from request_logs import json_lines, replayed
@@ -74,3 +75,26 @@ def test_a_body_is_found_by_its_id_or_by_its_place(read, name):
 def test_images_without_their_bodies_are_doubtful(read):
     lines = in_turn(request(at, ids=TWO, images="ab")[1:] for at in range(3))
     assert "which images" in read("\n".join(lines)).notes.misreadings[0]
+
+
+@pytest.mark.slow
+def test_the_lines_are_those_that_vllm_writes(read, caplog, monkeypatch):
+    module = pytest.importorskip("vllm.entrypoints.serve.utils.request_logger")
+    if not hasattr(module.RequestLogger, "log_request_body"):
+        pytest.skip("this vLLM logs no bodies")
+    from vllm.entrypoints.openai.chat_completion.protocol import ChatCompletionRequest
+    from vllm.lora.request import LoRARequest
+
+    monkeypatch.setattr(module.logger, "handlers", [caplog.handler])
+    monkeypatch.setattr(module.logger, "propagate", False)
+    caplog.set_level(logging.DEBUG, module.logger.name)
+    logger = module.RequestLogger(max_log_len=None)
+    for salt, adapter, url in ("aaa", "baa", "aba", "aab", "aaa"):
+        content = [{"type": "image_url", "image_url": {"url": url}}]
+        body = ChatCompletionRequest(
+            messages=[{"role": "user", "content": content}], cache_salt=salt
+        )
+        logger.log_request_body(body)
+        lora = LoRARequest(adapter, 1, "/adapter")
+        logger.log_inputs(f"chatcmpl-{body.request_id}", None, [*TEXT, *PAD, 5], None, None, lora)
+    assert [shared for _, shared in replayed(read(caplog.text))] == [0, 0, 0, 640, 960]
