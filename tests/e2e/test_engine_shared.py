@@ -22,7 +22,7 @@ from engine import BLOCK_TOKENS, EngineSettings, full_blocks, prompt
 from engine_process import EngineError
 from event_index import EventIndex, endpoints
 from hybrids import HYBRIDS, cached_answer
-from model_changes import reload_weights, scale_first_norm
+from model_changes import log_start_line, reload_weights, scale_first_norm
 from overlapping import HEAD_START, IN_STEP, prepare, skip_waits, with_overlap
 from random_model import make_model
 from served import running
@@ -35,6 +35,7 @@ from tiny_models import LLAMA
 
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.backends.cache.disk.survey import survey
+from umbp.cli.main import main
 
 pytestmark = pytest.mark.slow
 
@@ -348,6 +349,29 @@ def test_backend_memory_and_this_one_use_each_other_s_disk(host, right, tmp_path
             stored.append(new_prompt())
             assert ask(engine, stored[-1]) == (right(stored[-1]), 0)
         wait_for(lambda: not host.servers(), "the server ends")
+
+
+@pytest.mark.xslow
+@pytest.mark.parametrize("settings", [EngineSettings(), TWO_RANKS], ids=["one rank", "two ranks"])
+def test_an_engine_names_its_second_pool_and_the_disk_that_the_first_holds(
+    engines, host, tmp_path, settings, capsys
+):
+    reports = {"report_dir": str(tmp_path / "reports"), "explain_lookups": 10}
+    first = host.start(shared(settings, **disk_in(tmp_path)))
+    ask(first, tokens := new_prompt())
+    wait_for(lambda: survey(open_folder(tmp_path / "kv")), "the disk has the prompt")
+    (second := host.process()).run(log_start_line)
+    second.start(
+        shared(settings, key_namespace="b", **disk_in(tmp_path), **reports), engines.models
+    )
+    assert ask(second, tokens)[1] == 0
+    second.close()
+    assert "second pool" not in first.log()
+    assert 'differs in key_namespace ("b" here, "" there)' in second.log()
+    assert "another engine holds the disk" in second.log()
+    assert "can use" not in second.log()
+    assert main(["explain", str(tmp_path / "reports")]) == 1
+    assert "disk_unavailable (1 lookup" in capsys.readouterr().out
 
 
 def run_reset(host, *target):

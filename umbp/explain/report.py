@@ -1,16 +1,21 @@
 # SPDX-License-Identifier: Apache-2.0
 """Prints how two manifests differ, and why lookups have found no more KV."""
 
+import contextlib
 import sys
 from collections import deque
+from collections.abc import Iterator
 from pathlib import Path
 
 import attrs
 
+from umbp.errors import ConfigError
+from umbp.explain.files import LOOKUPS, MANIFESTS
 from umbp.explain.lookups import MEANINGS_BY_CAUSE, LookupRow, read_lookups
 from umbp.explain.manifests import compare, read_manifest
 from umbp.explain.summary import Summary
 from umbp.utils.console import open_console, print_json, print_rows, say
+from umbp.utils.shell import shell_word
 
 
 def explain_manifests(first: Path, second: Path, *, show_all: bool, as_json: bool) -> int:
@@ -67,8 +72,24 @@ def explain_lookups(path: Path, last: int, *, show_all: bool, as_json: bool) -> 
         ]
         columns = ("request", "prompt", "local", "hit to", "why not further")
         print_rows(open_console(sys.stdout), columns, cells)
-        say("", *summary.lines())
+        say("", *summary.lines(), *_other_engines(path))
     return 0 if summary.has_hit else 1
+
+
+def _other_engines(log: Path) -> Iterator[str]:
+    """Names the newest manifest beside a log whose engine shares no KV with the log's."""
+    own = log.with_name(log.name.removesuffix(LOOKUPS[1:]) + MANIFESTS[1:])
+    with contextlib.suppress(ConfigError, OSError):
+        ours = read_manifest(own)
+        for path in sorted(log.parent.glob(MANIFESTS), key=lambda one: -one.stat().st_mtime_ns):
+            rows = compare(ours, read_manifest(path)) if path != own else ()
+            if fields := [row.path for row in rows if not row.is_equal]:
+                yield (
+                    f"another engine or an earlier start shares no KV with this one, because it "
+                    f"differs in {fields[0]}{' and more' * (len(fields) > 1)}; see umbp explain "
+                    f"{shell_word(own)} {shell_word(path)}"
+                )
+                return
 
 
 def _why_not_further(row: LookupRow, *, show_all: bool) -> str:

@@ -174,3 +174,12 @@ def test_report_dir_stands_for_its_reports(tmp_path, capsys):
     assert [row["path"] for row in rows(capsys, 1, first, second)] == ["hash.seed"]
     write(second / "other.manifest.json")
     assert [row["path"] for row in rows(capsys, 1, second)] == ["hash.seed"]
+
+
+@pytest.mark.parametrize("seed", ["", "7"])
+def test_a_log_names_an_engine_of_its_folder_that_differs(tmp_path, capsys, seed):
+    write(tmp_path / "a.manifest.json")
+    write(tmp_path / "b.manifest.json", hash={"algorithm": "sha256", "seed": seed})
+    (tmp_path / "a.lookups.jsonl").write_text(json.dumps(lookup("a", 32)) + "\n")
+    assert main(["explain", str(tmp_path)]) == 0
+    assert ("it differs in hash.seed; see umbp explain" in capsys.readouterr().out) == bool(seed)

@@ -6,7 +6,9 @@ leaves a *sketch*: the smallest hashes of its *shingles*, which are short runs o
 gives equal shingles at any position. No text is kept.
 """
 
-from collections import Counter
+import bisect
+import math
+import statistics
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -16,6 +18,9 @@ import numpy.typing as npt
 
 _PROMPTS_KEPT: Final = 2048
 _SKETCH_SIZE: Final = 64
+_COMPARED_MIN: Final = 8
+_SORTED_SHINGLES: Final = 2048
+"""About how many of a long prompt's smallest shingle hashes are sorted. They stand for the rest."""
 _SHINGLE_TOKENS: Final = 24
 _REPEATED_SHARE: Final = 0.25
 """The least share of a miss that must be old text. A template's closing words are less."""
@@ -51,6 +56,11 @@ class SeenPrompt:
     parting: Parting | None = None
 
     @property
+    def reach(self) -> float:
+        """The sketch has all of the prompt's shingle hashes up to this one."""
+        return self.sketch[-1] if len(self.sketch) == _SKETCH_SIZE else math.inf
+
+    @property
     def keys(self) -> list[int | bytes]:
         return [*self.sketch, self.end_hash]
 
@@ -76,32 +86,45 @@ class RecentPrompts:
         tags = np.array(hashes, "S2")
         if (known := self._prompts.get(request_id)) and np.array_equal(known.tags, tags):
             return known
-        shingles, offsets = np.unique(_shingle_hashes(tokens[hit_tokens:]), return_index=True)
+        every = _shingle_hashes(tokens[hit_tokens:])
+        thinning = max(1, len(every) // _SORTED_SHINGLES)
+        (low,) = (every <= np.uint64(((1 << 64) - 1) // thinning)).nonzero()
+        shingles, firsts = np.unique(every[low], return_index=True)
         kept = hashes[: max(0, len(tokens) - _TEMPLATE_TOKENS) // unit]
         ends = (at + 1 for at in reversed(range(len(hashes))) if hashes[at] in self._owners)
         seen = SeenPrompt(
             tags, shingles[:_SKETCH_SIZE].tolist(), kept[-1] if kept else b"", next(ends, 0) * unit
         )
-        places = self._places(seen, (offsets[:_SKETCH_SIZE] + hit_tokens).tolist(), hit_tokens)
-        repeated = len(shingles) * places.total() // max(1, len(seen.sketch))
-        if repeated >= max(unit, _REPEATED_SHARE * (len(tokens) - hit_tokens)):
-            seen.parting = Parting(places.most_common(1)[0][0], repeated)
+        positions = (low[firsts[:_SKETCH_SIZE]] + hit_tokens).tolist()
+        if found := self._find_repeats(seen, positions, hit_tokens):
+            place, share = found
+            repeated = int(share * min(len(every), len(shingles) * thinning))
+            if repeated >= max(unit, _REPEATED_SHARE * (len(tokens) - hit_tokens)):
+                seen.parting = Parting(place, repeated)
         self._keep(request_id, seen)
         return seen
 
-    def _places(self, seen: SeenPrompt, positions: list[int], hit_tokens: int) -> Counter[int]:
-        """Counts the sketch's shingles that earlier prompts had, by where these prompts part.
+    def _find_repeats(
+        self, seen: SeenPrompt, positions: list[int], hit_tokens: int
+    ) -> tuple[int, float] | None:
+        """Returns where most earlier prompts with its shingles part, and which share they had.
 
         A prompt counts only if it has this one's whole hit, and goes on otherwise before the
         shingle. So a file that an agent reads again, or that another agent has read, is new text.
         """
         owners = list(map(self._owners.get, seen.sketch))
         places = {one: self._first_difference(one, seen) for one in set(owners) if one}
-        return Counter(
-            place
+        repeats = [
+            (place, owner)
             for owner, position in zip(owners, positions, strict=True)
             if owner and (place := places[owner]) is not None and hit_tokens <= place <= position
-        )
+        ]
+        if not repeats:
+            return None
+        # The sketch of a longer text ends at a smaller hash, and says nothing of the others.
+        reach = max(owner.reach for _, owner in repeats)
+        compared = max(_COMPARED_MIN, bisect.bisect_right(seen.sketch, reach))
+        return statistics.mode(place for place, _ in repeats), len(repeats) / compared
 
     def _first_difference(self, first: SeenPrompt, second: SeenPrompt) -> int | None:
         """Returns where the first unequal block begins, or None if one prompt extends the other."""
