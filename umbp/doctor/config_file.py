@@ -19,6 +19,9 @@ from umbp.utils.values import parse_count
 
 TRANSFER_FLAG: Final = "kv-transfer-config"
 
+_BYTES_MAX: Final = 1 << 20
+_YAML_VALUES_MAX: Final = 100_000
+
 _STRING_OR_SIZE: Final = re.compile(
     r'"(\\.|[^"\\])*"?|(?<![\w.])(?P<size>[\d.]+[kmgt]|\d+[KMGT])\b'
 )
@@ -119,7 +122,7 @@ def read_config_file(given: str) -> ConfigFile:
     start, brace, _ = given.partition("{")
     where, path = f"--config {start}{brace and '{...}'}", Path(given.removeprefix("@"))
     try:
-        text, encoding = read_settings(path)
+        text, encoding = read_settings(path, _BYTES_MAX)
     except ValueError as error:
         raise ConfigError(
             f"{where} cannot be read ({error}); give a JSON object or the name of a file"
@@ -205,6 +208,7 @@ def _as_json(found: re.Match[str]) -> str:
 
 def _yaml(text: str, where: str) -> dict[str, Any]:
     try:
+        _count_values(yaml.compose(text, yaml.SafeLoader))
         found = yaml.safe_load(text)
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
@@ -214,3 +218,13 @@ def _yaml(text: str, where: str) -> dict[str, Any]:
     if not isinstance(found, dict):
         raise ConfigError(f"{where} has no settings; write a JSON object, or vLLM's YAML file")
     return found
+
+
+def _count_values(root: object) -> None:
+    """Aliases let a small file stand for any number of values."""
+    nodes = [root]
+    for node in nodes:
+        if isinstance(node, yaml.CollectionNode | tuple):
+            nodes += getattr(node, "value", node)
+        if len(nodes) > _YAML_VALUES_MAX:
+            raise ValueError(f"it has more than {_YAML_VALUES_MAX:,} values; use fewer aliases")
