@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Judges the dashboard's verdict on a pool's size by a second run with a larger pool.
+"""Judges the engines' verdict on a pool's size by a second run with a larger pool.
 
 python -m benchmarks.hits.size_oracle [--first 0] [--draws 200] [--only NAME] [--json FILE]
 
@@ -20,15 +20,15 @@ import tempfile
 from collections import Counter, deque
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from benchmarks.hits import family_draws, table
 from benchmarks.hits.families import FAMILIES, Plan, plan
 from benchmarks.hits.random_traffic import Bounds, draw
 from benchmarks.hits.result_files import replace_text
 from benchmarks.hits.traffic import Query
-from umbp.connector.reporting.metric_table import CAUSES, prefilled
-from umbp.connector.reporting.size_verdict import CAPACITY_SHARE_MAX, FULL_SHARE
+from umbp.connector.reporting.metric_table import CAUSES, recent
+from umbp.connector.reporting.size_verdict import SizeVerdict, verdict_of
 
 if TYPE_CHECKING:
     from benchmarks.hits.engine import Hashes
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 TIMES: Final = 4
 """The larger pool has this many times the size."""
 
-TOO_SMALL, LARGE_ENOUGH, UNKNOWN = "Too small", "Large enough", "Unknown"
+TOO_SMALL: Final = SizeVerdict.TOO_SMALL.words
 SAVED_MIN, SAVED_MAX = 0.02, 0.2
 """If the larger pool saves less, the pool is not too small. If it saves more, it is."""
 
@@ -76,13 +76,13 @@ class Deployment(NamedTuple):
 
 
 class Judged(NamedTuple):
-    """The first run's prefill tokens by their cause, and the tokens that each run has computed."""
+    """The first run's prefill tokens by cause and its verdict, and what each run has computed."""
 
     seed: int
     capacity: int
     other: int
     unknown: int
-    has_evicted: bool
+    verdict: str
     computed: int
     computed_by_larger: int
     times: int = TIMES
@@ -98,19 +98,12 @@ class Judged(NamedTuple):
         return 1 - self.computed_by_larger / self.computed
 
     @property
-    def verdict(self) -> str:
-        """A test holds this against the dashboard's own query."""
-        if self.share > CAPACITY_SHARE_MAX and self.has_evicted:
-            return TOO_SMALL
-        doubtful = self.capacity + self.unknown
-        return LARGE_ENOUGH if doubtful <= CAPACITY_SHARE_MAX * (doubtful + self.other) else UNKNOWN
-
-    @property
     def is_wrong(self) -> bool:
         """Whether the verdict is wrong by a wide margin."""
-        if self.verdict == TOO_SMALL:
+        (verdict,) = (one for one in SizeVerdict if one.words == self.verdict)
+        if verdict.costs_hits:
             return self.saved < SAVED_MIN
-        return self.verdict == LARGE_ENOUGH and self.saved >= SAVED_MAX
+        return verdict is not SizeVerdict.UNKNOWN and self.saved >= SAVED_MAX
 
     def __str__(self) -> str:
         family, connector, engines, is_sticky = Deployment.of(self.seed)
@@ -124,7 +117,7 @@ class Judged(NamedTuple):
 def _run(
     made: Plan, where: Deployment, blocks: int, load: Sequence[Query], hashes: "Hashes"
 ) -> Counter[str]:
-    """Returns the counters of all engines, each of which has a pool of ``blocks``."""
+    """Returns the sums of the gauges of all engines, each of which has a pool of ``blocks``."""
     from benchmarks.hits.connectors import open_connectors
     from benchmarks.hits.engine import FamilyEngine, play
 
@@ -142,13 +135,22 @@ def _run(
 
         play(engines, deque(load), route)
         for engine, connector in zip(engines, connectors, strict=True):
-            counts.update(engine.scheduler.connector.scheduler_side.counters())
             (worker,) = connector.workers  # type: ignore[attr-defined]
-            evicted = worker.worker_side.pool_stats().evicted_count
-            if evicted is None:  # The dashboard then goes by the stored bytes, too.
-                evicted = connector.stored > FULL_SHARE * blocks
-            counts.update(computed=engine.computed, evicted=evicted)
+            counts.update(_gauges(engine.scheduler.connector, worker), computed=engine.computed)
     return counts
+
+
+def _gauges(scheduler: Any, worker: Any) -> dict[str, int]:
+    """Returns the gauges of an engine's last report. New reporters make theirs at once."""
+    from umbp.connector.reports import SchedulerReports, WorkerReports
+
+    backend = scheduler._backend_name
+    reports = SchedulerReports(scheduler.scheduler_side, backend, "host")
+    reports.note_workers(WorkerReports(worker.worker_side, backend, "host").take())
+    stats = reports.take()
+    assert stats is not None
+    (side,) = stats.data[backend]["gauges"].values()
+    return dict(side["values"])
 
 
 def _pool_blocks(where: Deployment, drawn_blocks: float, gpu_blocks: int) -> int:
@@ -169,11 +171,9 @@ def _judge(first: Plan, seed: int) -> Judged:
     hashes = Hashes(made, load)
     gc.freeze()  # Or each collection would walk all these tokens.
     own, larger = (_run(made, where, one, load, hashes) for one in (blocks, TIMES * blocks))
-    capacity, other, unknown = (own[prefilled(cause)] for cause in CAUSES)
-    has_evicted = own["evicted"] > 0
-    judged = Judged(
-        seed, capacity, other, unknown, has_evicted, own["computed"], larger["computed"]
-    )
+    capacity, other, unknown = (own[recent(cause)] for cause in CAUSES)
+    verdict = (verdict_of(own) or SizeVerdict.UNKNOWN).words
+    judged = Judged(seed, capacity, other, unknown, verdict, own["computed"], larger["computed"])
     if where.connector == _EMBEDDED and judged.is_wrong and judged.verdict == TOO_SMALL:
         # LRU gains nothing until the pool spans the reuse, so a far too small one needs more.
         largest = _run(made, where, TIMES**2 * blocks, load, hashes)
@@ -203,7 +203,7 @@ def _judge_model(seeds: Sequence[int]) -> list[Judged]:
 def summary(judged: Sequence[Judged]) -> str:
     """Says how often each verdict was given, and what the larger pool has saved there."""
     lines = []
-    for verdict in (TOO_SMALL, LARGE_ENOUGH, UNKNOWN):
+    for verdict in (one.words for one in SizeVerdict):
         if saved := [one.saved for one in judged if one.verdict == verdict]:
             span = f"{min(saved):.1%} to {max(saved):.1%}"
             lines.append(f"{verdict}: {len(saved)} draws, in which the larger pool saves {span}")

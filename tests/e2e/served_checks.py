@@ -6,6 +6,9 @@ which leaves the same tokens to compute.
 """
 
 import itertools
+import json
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 from engine import prompt
@@ -23,6 +26,8 @@ TRAINER_FLAGS = {
     "middleware": "served_plugins.streaming_input",
 }
 """What ``TRAINER_CHECKS`` need."""
+
+PREFILL_SECONDS = "vllm:request_prefill_time_seconds_sum"
 
 _seeds = itertools.count()
 
@@ -65,6 +70,30 @@ def restores_a_chat(server):
     assert prefix_hit(server, tokens) == restored(server, tokens)
     tokens += server.answer(tokens, 70).tokens + new_prompt(7)
     assert prefix_hit(server, tokens) == restored(server, tokens)
+
+
+def status(server):
+    """Returns the JSON of ``umbp status``."""
+    command = [sys.executable, "-m", "umbp", "status", f"127.0.0.1:{server._port}/v1", "--json"]
+    done = subprocess.run([*command, "--timeout=60"], capture_output=True, text=True, check=False)
+    assert done.returncode in (0, 1), done.stderr
+    return json.loads(done.stdout)
+
+
+def tells_its_status(server):
+    """Must be the first check of its server."""
+    tokens = new_prompt()
+    server.answer(tokens)
+    on_gpu, loaded = server.answer(tokens).cached, restored(server, tokens).cached
+    counts = {"gpu": on_gpu, "pool": loaded, "disk": 0, "other_connector": 0}
+    counts["prefill"] = 3 * len(tokens) - on_gpu - loaded
+    until(lambda: server.metric("vllm:umbp_recent_prompt_tokens") == 3 * len(tokens))
+    found = status(server)
+    assert found["since_start"]["prompt_tokens"] == counts
+    assert found["last_hour"] == found["since_start"]
+    assert 0 < found["last_hour"]["saved_seconds"] < server.metric(PREFILL_SECONDS)
+    assert 0 < found["pool"]["used_bytes"] < found["pool"]["capacity_bytes"]
+    assert (found["size"]["verdict"], found["faults"], found["notes"]) == ("large_enough", [], [])
 
 
 def overlaps(server, token_count=650):

@@ -23,6 +23,7 @@ from served_checks import (
     restarts_with_less_memory,
     restored,
     restores_a_chat,
+    tells_its_status,
     waits_for_slow_copies,
 )
 from served_cpu import on_a_cpu
@@ -125,6 +126,7 @@ ROWS = {
     "prefill_with_three_connectors": on_a_cpu(
         checkpoint(LLAMA),
         TRAINER_FLAGS | {"kv-transfer-config": multi(umbp(**TRACE), nixl("kv_producer"), LOSING)},
+        tells_its_status,
         *TRAINER_CHECKS,
         answers_the_benchmark,
         hands_over_to_a_decode_engine,

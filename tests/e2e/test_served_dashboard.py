@@ -8,12 +8,13 @@ import signal
 import pytest
 from prometheus_rig import FIRST_SCREEN, HEALTHY, Prometheus, eventually, needs_prometheus
 from served import running, umbp
-from served_checks import DISK, new_prompt
+from served_checks import DISK, new_prompt, status
 from served_cpu import on_a_cpu
 from served_models import checkpoint
 from tiny_models import LLAMA
 
 from umbp.backends.lookup.sockets import listener
+from umbp.connector.reporting.size_verdict import SizeVerdict
 
 pytestmark = [pytest.mark.xslow, needs_prometheus, pytest.mark.timeout(1200)]
 
@@ -38,6 +39,23 @@ def has_shares(prometheus, prompt_count, **tokens):
     eventually(lambda: prometheus.panel("Prompt tokens by source"), expected)
 
 
+def agrees_with_status(server, prometheus):
+    """Returns the verdict."""
+    found = status(server)
+    verdict = SizeVerdict[found["size"]["verdict"].upper()].words
+    capacity = pytest.approx(found["size"]["prefill_shares"]["capacity"])
+    shown = {"size": verdict, "of prefill tokens": capacity}
+    eventually(lambda: prometheus.panel("Capacity misses"), shown)
+    for traffic in (found["last_hour"], found["since_start"]):
+        tokens = traffic["prompt_tokens"]
+        count = sum(tokens.values()) / PROMPT_TOKENS
+        has_shares(prometheus, count, GPU=tokens["gpu"], pool=tokens["pool"], disk=tokens["disk"])
+    pool = pytest.approx(found["pool"]["used_bytes"] / found["pool"]["capacity_bytes"])
+    eventually(lambda: prometheus.panel("Pool in use")["pool"], pool)
+    assert {one["name"] for one in found["faults"]} == prometheus.alerts()
+    return verdict
+
+
 def test_the_default_options_leave_no_panel_empty(tmp_path):
     connector = {"kv_connector": "UMBPConnector", "kv_role": "kv_both"}
     with scraped({"kv-transfer-config": connector}, tmp_path) as (server, prometheus):
@@ -53,7 +71,7 @@ def test_the_default_options_leave_no_panel_empty(tmp_path):
         (hit_rate,) = prometheus.panel("Hit rate").values()
         assert hit_rate == pytest.approx(restored / (3 * PROMPT_TOKENS - on_gpu), abs=0.005)
         assert prometheus.panel(STAY) == {"on average": "Hardly any evictions"}
-        assert prometheus.panel("Capacity misses") == LARGE_ENOUGH
+        eventually(lambda: prometheus.panel("Capacity misses"), LARGE_ENOUGH)
         assert 0 < prometheus.panel("Pool in use")["pool"] < 0.01
         assert prometheus.panel("State") == HEALTHY | {"disk": "No disk"}
         assert not any(prometheus.panel("Failures").values())
@@ -79,7 +97,7 @@ def test_two_engines_with_a_shared_pool_and_a_disk(tmp_path, tmp_path_factory):
         has_shares(prometheus, 17, GPU=on_gpu, pool=from_pool, disk=from_disk)
         eventually(lambda: prometheus.empty_panels(FIRST_SCREEN), [])
         assert prometheus.panel(STAY) == {"on average": "Hardly any evictions"}
-        assert prometheus.panel("Capacity misses") == LARGE_ENOUGH
+        assert agrees_with_status(server, prometheus) == "Large enough"
         in_use = prometheus.panel("Pool in use")
         assert 0 < in_use["disk"] < 0.7 < in_use["pool"] <= 1
         assert prometheus.panel("State") == HEALTHY
@@ -92,5 +110,32 @@ def test_two_engines_with_a_shared_pool_and_a_disk(tmp_path, tmp_path_factory):
             server.answer(new_prompt())
             eventually(lambda: prometheus.panel("State")["lookups"] != "OK", True)
             assert any(prometheus.panel("Failures").values())
+            faults = {one["name"] for one in status(server)["faults"]}
+            assert faults & {"UmbpServerSilent", "UmbpLookupsExpire"}
         finally:
             os.kill(pool_server, signal.SIGKILL)
+
+
+def test_two_engines_with_too_small_a_pool_say_so_everywhere(tmp_path, tmp_path_factory, capfd):
+    socket = tmp_path_factory.mktemp("pool") / "s"
+    connector = umbp(backend="shared", capacity_bytes="8MiB", address=f"unix://{socket}")
+    del connector["kv_connector_extra_config"]["total_capacity_bytes"]
+    flags = {"kv-transfer-config": connector, "data-parallel-size": 2, "api-server-count": 1}
+    with scraped(flags, tmp_path) as (server, prometheus):
+        prompts = [new_prompt(PROMPT_TOKENS) for _ in range(24)]
+        for turn in (0, 1):
+            for number, tokens in enumerate(prompts):
+                server.replica = (number + turn) % 2
+                server.answer(tokens, 1)
+        has_all = 2 * len(prompts) * PROMPT_TOKENS
+        eventually(lambda: server.metric("vllm:umbp_recent_prompt_tokens"), has_all)
+        assert agrees_with_status(server, prometheus) == "Too small"
+        assert len(status(server)["size"]["engines"]["too_small"]) == 2
+        log = []
+
+        def engines_that_say(words):
+            log.extend(capfd.readouterr().out.splitlines())
+            return len({line.split()[0] for line in log if words in line})
+
+        eventually(lambda: engines_that_say("size of the pool: too small"), 2)
+        eventually(lambda: engines_that_say("full; size: too small"), 2)

@@ -18,18 +18,19 @@ needs_planner = pytest.mark.skipif(vllm_is_before(0, 36), reason="the oracle pla
 
 
 @pytest.mark.parametrize(
-    ("capacity", "unknown", "saved", "verdict", "is_wrong"),
+    ("saved", "verdict", "is_wrong"),
     [
-        (30, 0, 30, "Too small", False),
-        (30, 0, 1, "Too small", True),
-        (1, 0, 19, "Large enough", False),
-        (1, 0, 21, "Large enough", True),
-        (1, 30, 30, "Unknown", False),
+        (30, "Too small", False),
+        (1, "Too small", True),
+        (1, "Disk falls behind", True),
+        (19, "Large enough", False),
+        (21, "Large enough", True),
+        (21, "No prefix reuse", True),
+        (30, "Unknown", False),
     ],
 )
-def test_only_a_verdict_that_is_far_off_is_wrong(capacity, unknown, saved, verdict, is_wrong):
-    judged = Judged(0, capacity, 100 - capacity - unknown, unknown, True, 100, 100 - saved)
-    assert (judged.verdict, judged.is_wrong) == (verdict, is_wrong)
+def test_only_a_verdict_that_is_far_off_is_wrong(saved, verdict, is_wrong):
+    assert Judged(0, 10, 90, 0, verdict, 100, 100 - saved).is_wrong == is_wrong
 
 
 @pytest.mark.parametrize("flags", ["--draws 0", "--first -1", "--json /no/such/folder/file"])
@@ -55,7 +56,7 @@ def test_engines_on_one_pool_count_what_a_larger_one_saves(tmp_path):
     judged = judge(5, tmp_path)
     assert judged.saved > 0.3
     assert judged.share == pytest.approx(judged.saved, abs=0.05)
-    assert not judged.unknown
+    assert (judged.verdict, judged.unknown) == ("Too small", 0)
 
 
 @pytest.mark.xslow

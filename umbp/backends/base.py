@@ -37,6 +37,7 @@ from umbp.backends.layered import PinObjects
 from umbp.backends.records import DISK_READ_RATE as DISK_READ_RATE
 from umbp.backends.records import DISK_RELIABLE_BYTES as DISK_RELIABLE_BYTES
 from umbp.backends.records import FROM_DISK as FROM_DISK
+from umbp.backends.records import OF_ALL_ENGINES as OF_ALL_ENGINES
 from umbp.backends.records import Arrival as Arrival
 from umbp.backends.records import HostSite as HostSite
 from umbp.backends.records import Int64Array as Int64Array

@@ -22,6 +22,9 @@ for the next load."""
 DISK_READ_RATE: Final = "disk_read_bytes_per_s"
 """The entry of ``PoolStats.disk`` with the bytes per second of the last reads, or 0 if unknown."""
 
+OF_ALL_ENGINES: Final = "all_"
+"""Begins an entry of ``PoolStats.disk`` that also has what other engines of the pool count."""
+
 DISK_RELIABLE_BYTES: Final = "disk_reliable_bytes"
 """The entry of ``PoolStats.disk`` with the disk's capacity, or 0 while the disk cannot serve, takes
 no new KV or is behind with its writes. A pool with a reliable disk need not be exclusive: it can

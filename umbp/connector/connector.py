@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import attrs
+from vllm import envs
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorBase_V1,
     KVConnectorRole,
@@ -331,6 +332,9 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             self._kv_events,
             disk_tokens=self._disk_tokens,
         )
+        self._patches.callback(self._reports.log.close)
+        if self._idle_steps.is_due:  # This is a server, and its statistics are on.
+            self._reports.log.start(envs.VLLM_LOG_STATS_INTERVAL)
 
     def _loads(self, request_id: str) -> bool:
         loads = self.scheduler_side.core.parked_loads.values()
@@ -392,6 +396,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     def update_connector_output(self, connector_output: Any) -> None:
         if connector_output.invalid_block_ids:
             self.scheduler_side.reject_blocks(connector_output.invalid_block_ids)
+        if connector_output.kv_connector_stats and isinstance(self._reports, SchedulerReports):
+            self._reports.note_workers(connector_output.kv_connector_stats)
         metadata = connector_output.kv_connector_worker_meta
         if not isinstance(metadata, WorkerMetadata):
             return

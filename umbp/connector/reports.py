@@ -6,21 +6,25 @@ also reports them when all requests and transfers have ended, because vLLM then 
 """
 
 import itertools
+import math
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
-from umbp.backends.base import PoolStats
+from umbp.backends.base import OF_ALL_ENGINES, PoolStats
 from umbp.connector.reporting.disk_tokens import DiskTokens
 from umbp.connector.reporting.kv_events import KVEvents
 from umbp.connector.reporting.metric_table import (
     COUNTED,
     DISK_TOKENS,
     MEASURED,
+    PREFILL_SPEED,
     WAIT_GAUGES,
 )
+from umbp.connector.reporting.recent import RecentTraffic
 from umbp.connector.reporting.samples import Samples
-from umbp.connector.reporting.stats import UMBPStats, report
+from umbp.connector.reporting.stats import UMBPStats, pools_in, report
+from umbp.connector.reporting.status_log import StatusLog
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.worker.side import WorkerSide
 from umbp.fsm import LeaseKind, RequestState, Wait
@@ -43,12 +47,14 @@ class _Reporter:
         self._rank = rank
         self._counters: dict[str, int] = {}
         self._gauges: dict[str, int] = {}
+        self._pool: dict[str, int] | None = None
 
     def report(
         self,
         counters: dict[str, int],
         gauges: dict[str, int],
         seconds: dict[str, list[float]],
+        pool: dict[str, int] | None = None,
     ) -> UMBPStats | None:
         before = self._counters.get
         risen = {
@@ -56,9 +62,9 @@ class _Reporter:
             for name, count in counters.items()
             if count != before(name, 0) and name in COUNTED
         }
-        if not risen and not seconds and gauges == self._gauges:
+        if not risen and not seconds and gauges == self._gauges and pool == self._pool:
             return None
-        self._counters, self._gauges = counters, gauges
+        self._counters, self._gauges, self._pool = counters, gauges, pool
         return report(
             self._backend,
             self._name,
@@ -67,6 +73,7 @@ class _Reporter:
             counters=risen,
             gauges=gauges,
             seconds=seconds,
+            pool=pool,
         )
 
 
@@ -91,9 +98,21 @@ class SchedulerReports:
         self._lookups = 0
         # Most pairs of a state and a wait never occur, so each gets its series when it first does.
         self._waits: dict[str, int] = {}
+        self._backend = backend
+        self._pools: dict[str, dict[str, int]] = {}
+        self._best_token_s = math.inf
+        self._recent = RecentTraffic(counts_stored=backend == "embedded")
+        self.log = StatusLog()
+
+    def note_workers(self, stats: Any) -> None:
+        """Keeps what the workers' joined report says of their pools."""
+        self._pools.update(pools_in(stats, self._backend))
 
     def take(self) -> UMBPStats | None:
         core = self._side.core
+        # Steps that mostly prefill are by far the quickest for a token.
+        if 0 < (token_s := core.steps.token_s) < self._best_token_s:
+            self._best_token_s = token_s
         now_s = self._clock()
         is_idle = not core.requests and not core.leases
         # A request may have begun and ended between two calls.
@@ -104,8 +123,21 @@ class SchedulerReports:
         self._was_idle = is_idle
         self._lookups = core.counters.lookups
         counters, gauges = self._read()
+        gauges |= self._sum_up(counters | gauges, now_s)
         seconds = _taken(lookup=self._side.lookup_meter.seconds)
         return self._reporter.report(counters, gauges, seconds)
+
+    def _sum_up(self, values: dict[str, int], now_s: float) -> dict[str, int]:
+        """Returns the gauges of the recent traffic, and passes them on to the log."""
+        pool: dict[str, int] = {}
+        for one in self._pools.values():
+            for name, value in one.items():
+                pool[name] = pool.get(name, 0) + value
+        values |= pool | self._side.cached_tokens
+        values[PREFILL_SPEED] = round(1 / self._best_token_s)
+        gauges = self._recent.update(values, now_s)
+        self.log.note(gauges | pool)
+        return gauges
 
     def _read(self) -> tuple[dict[str, int], dict[str, int]]:
         core = self._side.core
@@ -183,11 +215,19 @@ class WorkerReports:
             "store_samples_dropped": side.store_seconds.dropped,
         }
         seconds = _taken(load=side.load_seconds, store=side.store_seconds)
-        return self._reporter.report(counters, gauges, seconds)
+        return self._reporter.report(counters, gauges, seconds, _whole_pool(stats))
 
 
 def _taken(**samples: Samples) -> dict[str, list[float]]:
     return {name: one.take() for name, one in samples.items() if len(one)}
+
+
+def _whole_pool(stats: PoolStats) -> dict[str, int]:
+    """Returns a pool's gauges and counters, also if another engine reports them as metrics."""
+    disk = stats.disk
+    counted = {name: disk.get(OF_ALL_ENGINES + name, disk[name]) for name in COUNTED & disk.keys()}
+    values = {"objects_evicted": stats.evicted_count, **counted}
+    return _pool_gauges(stats) | {name: count for name, count in values.items() if count}
 
 
 def _pool_gauges(stats: PoolStats) -> dict[str, int]:

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiKVConnectorStats
 
 from umbp.backends.base import PoolStats, TransferOutcome
 from umbp.connector.metadata import StepMetadata
@@ -16,8 +17,10 @@ from umbp.connector.reporting.metric_table import (
     METRICS,
     PREFIX,
     Kind,
+    prefilled,
 )
 from umbp.connector.reporting.samples import SAMPLES_MAX, Samples
+from umbp.connector.reporting.size_verdict import SizeVerdict, verdict_of
 from umbp.connector.reporting.stats import DURATIONS, UMBPStats, report
 from umbp.connector.reports import INTERVAL_S, SchedulerReports, WorkerReports
 from umbp.connector.worker.side import WorkerSide
@@ -319,7 +322,37 @@ def test_a_worker_that_hands_its_pool_to_another_engine_takes_its_gauges_back(mo
         monkeypatch.setattr(pool, "stats", lambda: stats)
         return reports.take()
 
-    assert reported(is_reported_elsewhere=True) is None
+    assert gauges(reported(is_reported_elsewhere=True)) == {"jobs_open": 0}
     own = gauges(reported())
     assert (own["pool_capacity_bytes"], own["disk_is_ok"]) == (1000, 1)
     assert gauges(reported(is_reported_elsewhere=True)) == dict.fromkeys(own, 0)
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_an_engine_judges_a_pool_that_another_one_reports(monkeypatch, is_wrapped) -> None:
+    _, pool, workers, clock = worker_reports()
+    disk = {"disk_capacity_bytes": 90, "objects_not_written": 0, "all_objects_not_written": 5}
+    stats = PoolStats(1000, 900, disk=disk, is_reported_elsewhere=True)
+    monkeypatch.setattr(pool, "stats", lambda: stats)
+    clock.now_s += INTERVAL_S
+    told = workers.take()
+    assert not counts(told)
+
+    bench = Bench()
+    monkeypatch.setattr(bench.side, "counters", lambda: {prefilled("capacity"): 100})
+    reports = SchedulerReports(bench.side, BACKEND, "host", clock=lambda: 0.0)
+    reports.note_workers(MultiKVConnectorStats({"Ours": told}) if is_wrapped else told)
+    assert verdict_of(gauges(reports.take())) is SizeVerdict.DISK_FALLS_BEHIND
+
+
+def test_the_speed_of_prefill_is_that_of_the_quickest_steps() -> None:
+    bench = Bench()
+    reports, steps = reports_of(bench), bench.side.core.steps
+    for tokens, seconds in [(8000, 5.0), *[(8000, 0.2)] * 40, *[(4, 0.01)] * 99]:
+        steps.plan(None, (), bench.now_s, tokens=tokens)
+        bench.now_s += seconds
+        steps.receive(bench.now_s)
+        last = reports.take()
+        if last:
+            speed = gauges(last)["prefill_tokens_per_s"]
+    assert speed == pytest.approx(40_000, rel=0.01)

@@ -11,7 +11,7 @@ from typing import Final
 
 import attrs
 
-from umbp.backends.base import DISK_READ_RATE, PoolStats
+from umbp.backends.base import DISK_READ_RATE, OF_ALL_ENGINES, PoolStats
 
 _EVICTED: Final = "evicted"
 _DISK_COUNTERS: Final = (
@@ -78,6 +78,7 @@ class PoolTally:
         self.reported_s = -math.inf
         self._lock = threading.Lock()
         self._own: Counter[str] = Counter()
+        self._all: Counter[str] = Counter()
         self._seen: Counter[str] | None = None
 
     def note(self, stats: PoolStats, *, is_reporter: bool | None = None) -> None:
@@ -94,11 +95,13 @@ class PoolTally:
                     return
                 is_reporter = not self.stats.is_reported_elsewhere
             seen = counts if self._seen is None else self._seen
+            self._all += counts - seen
             if is_reporter:
                 self._own += counts - seen
             # Two threads may bring the server's answers in the wrong order.
             self._seen = seen | counts
             own = {name: self._own[name] for name in _DISK_COUNTERS if stats.disk}
+            own |= {OF_ALL_ENGINES + name: self._all[name] for name in own}
             if rate := stats.disk.get(DISK_READ_RATE):
                 # With the whole rate, all engines would read at once what they compute faster.
                 own[DISK_READ_RATE] = math.ceil(rate / (1 + self.other_readers))

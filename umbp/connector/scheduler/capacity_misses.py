@@ -72,6 +72,8 @@ class CapacityMisses:
     ) -> None:
         self.counters = {returned(result, pause): 0 for result in RESULTS for pause in PAUSES_S}
         self.counters |= {prefilled(cause): 0 for cause in CAUSES}
+        # The rest of the prompts. vLLM has metrics of it, but only in its frontend.
+        self.cached_tokens = {"tokens_on_gpu": 0, "tokens_loaded": 0}
         self._rules, self._options, self._history = rules, options, history
         self._looks_up = looks_up
         self._clock = clock
@@ -208,6 +210,9 @@ class CapacityMisses:
         if request.num_tokens > request.num_prompt_tokens:
             return
         prefill = request.num_tokens - request.num_computed_tokens
+        on_gpu = min(context.load_begin_tokens, request.num_computed_tokens)
+        self.cached_tokens["tokens_on_gpu"] += on_gpu
+        self.cached_tokens["tokens_loaded"] += request.num_computed_tokens - on_gpu
         capacity = unknown = 0
         if self._may_load(request):
             reach = self._count_reuse(context)

@@ -592,6 +592,11 @@ class SchedulerSide:
         # vLLM resets its own cache first. That fails while a request has blocks.
         return self._resets.reset(has_old_kv=self._pins.any_in_use())
 
+    @property
+    def cached_tokens(self) -> dict[str, int]:
+        """How many prompt tokens were on the GPU, and how many any connector has loaded."""
+        return self._capacity_misses.cached_tokens
+
     def counters(self) -> dict[str, int]:
         lazy = self._lazy.counters if self._lazy is not None else LazyCounters()
         return {

@@ -128,6 +128,7 @@ def test_only_one_engine_counts_what_the_disk_evicts_and_loses(host):
         file.unlink()
     until(lambda: first.count("objects_damaged"))
     assert second.count("objects_evicted_from_disk") == second.count("objects_damaged") == 0
+    until(lambda: second.count("all_objects_damaged"))
 
 
 def test_the_sum_over_engines_counts_the_pool_once_also_after_the_first_has_left(host):
