@@ -18,7 +18,7 @@ _CLEAR_SCREEN: Final = "\x1b[H\x1b[2J"
 def status(
     urls: Annotated[
         list[str],
-        typer.Argument(metavar="URL...", help="Of vllm serve, such as http://localhost:8000."),
+        typer.Argument(metavar="URL", help="Of vllm serve, such as http://localhost:8000."),
     ],
     api_key: Annotated[
         str,
