@@ -54,17 +54,20 @@ def shell(commands, home):
     return subprocess.check_output(script, cwd=home, text=True, timeout=PATIENCE_S)
 
 
-def start(serve, port, home):
+def start(serve, port, home, unset=""):
     serve = f"exec {sys.executable} -m vllm.entrypoints.cli.main {serve} --port {port}"
+    variables = os.environ | ON_A_CPU | {"HOME": str(home), "HF_HOME": hub.HF_HOME}
+    variables.pop(unset, None)
     return subprocess.Popen(
         f"{serve} --enforce-eager --dtype float32",
         shell=True,
         cwd=home,
-        env=os.environ | ON_A_CPU | {"HOME": str(home), "HF_HOME": hub.HF_HOME},
+        env=variables,
         start_new_session=True,
     )
 
 
+@pytest.mark.timeout(1800)
 def test_the_quickstart_ends_with_the_verdict_that_it_shows(tmp_path):
     port = free_port()
     shell(example(r"^(    cat > umbp.json .*?^    END\n)"), tmp_path)
@@ -73,7 +76,7 @@ def test_the_quickstart_ends_with_the_verdict_that_it_shows(tmp_path):
     model = example(r"^    (HuggingFaceTB/.*?)\n\n")
     serve = example(r"^    vllm (serve .*?)\n\n").replace(model.split()[0], model)
     check = example(r"^    umbp (check .*?)$").replace("8000", str(port))
-    server = start(serve, port, tmp_path)
+    server = start(serve, port, tmp_path, unset=example(r"^    unset (\w+);"))
     try:
         wait_until_ready(server, port)
         command = f"{umbp} {check} {example(r'add `(.*?)` to `umbp check`')}"
