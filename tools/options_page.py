@@ -37,7 +37,7 @@ _COMMON_HELP: Final = {
     "disk_capacity_bytes": "The disk space for KV, summed over all ranks, and with `shared` over "
     "all engines. It is required with disk_path.",
     "disk_write_bytes_per_s": "The limit on writes to the disk, summed like its capacity. The "
-    "default is 1 GiB/s, within [a daily budget](sizing.md#with-a-disk) that this option lifts.",
+    "default is 1 GiB/s, within [a daily budget](sizing.md#the-write-budget) that this lifts.",
     "use_hugepages": "Put the pool into reserved huge pages of 2 MiB. If too few are free, true "
     "stops the start, and null takes normal pages. MORI always takes normal pages then.",
     "dedup_tp_replicated_kv": "Keep one copy of each block for tensor-parallel ranks that hold the "
