@@ -84,7 +84,7 @@ def tells_its_status(server):
     """Must be the first check of its server."""
     tokens = new_prompt()
     server.answer(tokens)
-    on_gpu, loaded = server.answer(tokens).cached, restored(server, tokens).cached
+    loaded, on_gpu = restored(server, tokens).cached, server.answer(tokens, 1).cached
     counts = {"gpu": on_gpu, "pool": loaded, "disk": 0, "other_connector": 0}
     counts["prefill"] = 3 * len(tokens) - on_gpu - loaded
     until(lambda: server.metric("vllm:umbp_recent_prompt_tokens") == 3 * len(tokens))

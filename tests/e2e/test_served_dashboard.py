@@ -41,6 +41,8 @@ def has_shares(prometheus, prompt_count, **tokens):
 
 def agrees_with_status(server, prometheus):
     """Returns the verdict."""
+    tokens = server.metric("vllm:prompt_tokens_total")
+    eventually(lambda: server.metric("vllm:umbp_recent_prompt_tokens"), tokens)
     found = status(server)
     verdict = SizeVerdict[found["size"]["verdict"].upper()].words
     capacity = pytest.approx(found["size"]["prefill_shares"]["capacity"])
@@ -127,8 +129,6 @@ def test_two_engines_with_too_small_a_pool_say_so_everywhere(tmp_path, tmp_path_
             for number, tokens in enumerate(prompts):
                 server.replica = (number + turn) % 2
                 server.answer(tokens, 1)
-        has_all = 2 * len(prompts) * PROMPT_TOKENS
-        eventually(lambda: server.metric("vllm:umbp_recent_prompt_tokens"), has_all)
         assert agrees_with_status(server, prometheus) == "Too small"
         assert len(status(server)["size"]["engines"]["too_small"]) == 2
         log = []

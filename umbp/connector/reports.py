@@ -95,7 +95,7 @@ class SchedulerReports:
         self._reporter = _Reporter(backend, source, "scheduler ")
         self._due_s = clock()
         self._was_idle = True
-        self._lookups = 0
+        self._work = 0
         # Most pairs of a state and a wait never occur, so each gets its series when it first does.
         self._waits: dict[str, int] = {}
         self._backend = backend
@@ -115,13 +115,14 @@ class SchedulerReports:
             self._best_token_s = token_s
         now_s = self._clock()
         is_idle = not core.requests and not core.leases
-        # A request may have begun and ended between two calls.
-        has_rested = self._was_idle and core.counters.lookups == self._lookups
+        # A request may have begun and ended between two calls. A hit on the GPU needs no lookup.
+        work = core.counters.lookups + self._side.cached_tokens["tokens_on_gpu"]
+        has_rested = self._was_idle and work == self._work
         if now_s < self._due_s and (has_rested or not is_idle):
             return None
         self._due_s = now_s + INTERVAL_S
         self._was_idle = is_idle
-        self._lookups = core.counters.lookups
+        self._work = work
         counters, gauges = self._read()
         gauges |= self._sum_up(counters | gauges, now_s)
         seconds = _taken(lookup=self._side.lookup_meter.seconds)

@@ -154,6 +154,18 @@ def test_a_request_that_came_and_went_between_two_looks_is_reported() -> None:
     assert counts(reports.take()) == {"lookups": 1, "lookup_misses": 1}
 
 
+def test_so_is_one_that_needed_no_lookup() -> None:
+    bench = Bench()
+    reports = reports_of(bench)
+    request = FakeRequest.of("a", 2 * UNIT_TOKENS + 1)
+    blocks = bench.admit(request, 2 * UNIT_TOKENS)
+    bench.side.step_metadata(step_output({"a": 1}))
+    bench.side.finished(request, (blocks,))
+    stats = reports.take()
+    assert "lookups" not in counts(stats)
+    assert gauges(stats)["recent_gpu"] == 2 * UNIT_TOKENS
+
+
 def test_lookups_are_timed_and_failures_counted() -> None:
     bench = Bench()
     reports = reports_of(bench)
