@@ -45,27 +45,12 @@ CONTENDERS: Final = {
     "umbp-shared": "umbp, `shared`",
     "umbp-embedded": "umbp, `embedded`",
     "lmcache": "LMCache",
-    "lmcache-tuned": "LMCache, tuned",
+    "lmcache-tuned+window+seqs=4+step=16384": "LMCache, tuned",
     "store": "`UMBPStoreConnector`",
     "offloading": _OFFLOADING,
     "simple": _SIMPLE,
     "simple-lazy+window+seqs=4+step=16384": f"{_SIMPLE}, tuned",
     "none": "vLLM alone",
-}
-_FAMILIES: Final = {
-    "qwen3.5": "Qwen3.5-9B",
-    "kimi-linear": "Kimi-Linear-48B",
-    "gemma3": "Gemma 3 27B",
-}
-_ROUTINGS: Final = {
-    "umbp+sticky": "umbp, `memory`, sticky routing",
-    "umbp-shared": "umbp, `shared`, no router",
-    "simple+sticky": f"{_SIMPLE}, sticky routing",
-}
-_DISKS: Final = {
-    "umbp": "no disk",
-    "umbp+disk=29:0.13:5": "a disk that writes 130 MB/s",
-    "umbp+disk=29:1:5:1": "a disk that writes 1 GB/s",
 }
 
 Runs = dict[int, list[dict[str, float]]]
@@ -95,48 +80,32 @@ def _on_a_gpu(rows: Iterable[tuple[str, str, str]], title: str) -> str:
     return _table([title, *_ENGINES.values()], cells)
 
 
-def simulated(file: str = "hits_clock", family: str = "llama", engines: int = 1) -> dict[str, Runs]:
-    """Returns the clock's runs of each contender, with a pool of twice the GPU's KV cache."""
+def simulated() -> dict[str, Runs]:
+    """Returns the clock's runs of each contender on one engine with Llama."""
     found: dict[str, Runs] = {}
-    for run in _read(file)["runs"]:
+    for run in _read("hits_clock")["runs"]:
         load = run["load"]
-        if (load["family"], load["engines"], load["pool"]) == (family, engines, 2):
+        if (load["family"], load["engines"]) == ("llama", 1):
             by_agents = found.setdefault(run["contender"], {})
             by_agents.setdefault(load["agents"], []).append(run["figures"])
     return found
 
 
-def _turns(seeds: Sequence[Mapping[str, float]]) -> str:
-    return f"{fmean(one['turns_a_minute'] for one in seeds):.1f}"
-
-
 def _turns_and_waits(seeds: Sequence[Mapping[str, float]]) -> str:
-    mean, longest = (fmean(one[name] for one in seeds) for name in ("ttft_p50_s", "ttft_max_s"))
-    return f"**{_turns(seeds)}**<br>{mean:.0f}/{longest:.0f}&nbsp;s"
+    names = ("turns_a_minute", "ttft_p50_s", "ttft_max_s")
+    turns, mean, longest = (fmean(one[name] for one in seeds) for name in names)
+    return f"**{turns:.1f}**<br>{mean:.0f}&nbsp;/&nbsp;{longest:.0f}"
 
 
-def _by_agents(
-    rows: Mapping[str, Runs], cell: Callable[[Sequence[Mapping[str, float]]], str] = _turns
-) -> str:
-    counts = sorted({count for runs in rows.values() for count in runs})
+def _under_load() -> str:
+    found = simulated()
+    rows = {shown: found[name] for name, shown in CONTENDERS.items() if name in found}
+    counts = sorted(found["umbp"])
     cells = (
-        [name, *(cell(runs[count]) if count in runs else "" for count in counts)]
+        [name, *(_turns_and_waits(runs[count]) if count in runs else "" for count in counts)]
         for name, runs in rows.items()
     )
-    return _table(["agents on each engine", *map(str, counts)], cells)
-
-
-def _named(names: Mapping[str, str], runs: Mapping[str, Runs]) -> dict[str, Runs]:
-    return {shown: runs[name] for name, shown in names.items()}
-
-
-def _families() -> str:
-    rows = {
-        f"{model}: {CONTENDERS[name]}": simulated(family=family)[name]
-        for family, model in _FAMILIES.items()
-        for name in ("umbp", "simple")
-    }
-    return _by_agents(rows)
+    return _table(["agents", *map(str, counts)], cells)
 
 
 def _control_plane() -> str:
@@ -161,10 +130,7 @@ TABLES: Final[dict[str, Callable[[], str]]] = {
         "32 chats that exceed the GPU's cache",
     ),
     "gpu": lambda: _on_a_gpu(_ON_A_GPU, ""),
-    "load": lambda: _by_agents(_named(CONTENDERS, simulated()), _turns_and_waits),
-    "families": _families,
-    "disk": lambda: _by_agents(_named(_DISKS, simulated("hits_disk"))),
-    "engines": lambda: _by_agents(_named(_ROUTINGS, simulated(engines=4))),
+    "load": _under_load,
     "control_plane": _control_plane,
     "shared_server": _shared_server,
 }
