@@ -147,7 +147,7 @@ def _announcement(server: Server, plan: Plan, question_tokens: int) -> str:
     longest = plan.needles[0][0] + question_tokens
     return (
         f"{server.model}: the check sends about {round(plan.tokens, -3):,} tokens{where}, and more"
-        " if it must try again. This pushes other KV out of the caches.\n"
+        " if it must try again. This pushes other KV out of the caches. "
         f"It sends {plan.conversations} conversations, {CHATS if plan.chats else 'no'} chats,"
         f" needles of up to {longest:,} tokens, and"
         f" prompts that fill the GPU's cache of {server.cache_tokens:,} tokens."
