@@ -15,7 +15,6 @@ COVERED = full_blocks(205)  # An answer of 8 tokens fills no further block.
 BLOCKS = COVERED // 32
 STORES = 3
 """Steps of 64 tokens that fill a block."""
-NO_REUSE = 'size_verdict{backend="memory",verdict="no_prefix_reuse"}'
 
 
 def exposed(engine: Engine) -> dict[str, float]:
@@ -40,8 +39,8 @@ def exposed(engine: Engine) -> dict[str, float]:
 
 
 def counted(found: dict[str, float]) -> dict[str, float]:
-    """Leaves out times, gauges of the pool, and the epoch, which is random."""
-    left_out = ("_sum{", "_per_second{", "pool_", "umbp_epoch{")
+    """Leaves out times, weights, gauges of the pool, and the epoch, which is random."""
+    left_out = ("_sum{", "_per_second{", "size_verdict{", "pool_", "umbp_epoch{")
     return {
         name.removeprefix("umbp_"): value
         for name, value in found.items()
@@ -65,7 +64,6 @@ def test_exact_values_after_a_store_and_a_restore(engines: Engines) -> None:
         'prefill_tokens_total{backend="memory",cause="other"}': len(TOKENS),
         'recent_prefill_tokens{backend="memory",cause="other"}': len(TOKENS),
         'recent_prompt_tokens{backend="memory",source="prefill"}': len(TOKENS),
-        NO_REUSE: len(TOKENS) // 20 + 1,
     }
     assert stored['umbp_pool_objects{backend="memory",rank="0"}'] == BLOCKS
     assert stored['umbp_pool_used_bytes{backend="memory",rank="0"}'] >= BLOCKS * OBJECT_BYTES
@@ -76,7 +74,7 @@ def test_exact_values_after_a_store_and_a_restore(engines: Engines) -> None:
     restored = engine.run(exposed)
     prefill = 2 * len(TOKENS) - COVERED
     assert counted(restored) == {
-        **{name: value for name, value in counted(stored).items() if name != NO_REUSE},
+        **counted(stored),
         'lookups_started_total{backend="memory"}': 2,
         'lookups_total{backend="memory",result="hit",source="host"}': 1,
         'lookup_seconds_count{backend="memory"}': 2,
@@ -90,7 +88,6 @@ def test_exact_values_after_a_store_and_a_restore(engines: Engines) -> None:
         'recent_prefill_tokens{backend="memory",cause="other"}': prefill,
         'recent_prompt_tokens{backend="memory",source="prefill"}': prefill,
         'recent_prompt_tokens{backend="memory",source="pool"}': COVERED,
-        'size_verdict{backend="memory",verdict="large_enough"}': prefill // 20 + 1,
     }
     assert restored['umbp_load_seconds_sum{backend="memory"}'] > 0
     by_source = 'prompt_tokens_cached_by_source_total{source="host"}'

@@ -5,14 +5,20 @@ import logging
 from collections import Counter
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from waiting import until
 
 from umbp.connector.reporting.faults import LATELY_S, Fault
 from umbp.connector.reporting.metric_table import MEASURED, prefilled, reported_as, returned
 from umbp.connector.reporting.recent import RecentTraffic
-from umbp.connector.reporting.size_verdict import Evidence, SizeVerdict, judge, verdict_of
+from umbp.connector.reporting.size_verdict import (
+    TOKEN_WEIGHT,
+    Evidence,
+    SizeVerdict,
+    judge,
+    verdict_of,
+)
 from umbp.connector.reporting.status_log import WARNS_AFTER, StatusLog, status_line
 
 WALL_S = 1_800_000_000
@@ -130,15 +136,26 @@ def test_a_state_of_the_disk_counts_after_it_has_ended():
     assert engine.after(1, values) is SizeVerdict.WRITE_BUDGET_SPENT
 
 
-@given(st.lists(st.tuples(st.integers(0, 10**6), st.integers(1, 10**7)), min_size=1, max_size=8))
-def test_several_engines_get_the_verdict_of_one_with_all_their_traffic(counts):
-    def gauges(capacity, other):
-        seen = Evidence(capacity=capacity, other=other, unknown=0, has_reuse=True, has_filled=True)
+@given(
+    st.lists(
+        st.tuples(st.just(0) | st.integers(0, 10**6), st.integers(1, 10**7), st.booleans()),
+        min_size=1,
+        max_size=8,
+    )
+)
+@example([(0, 10**7, False), (0, 1, True)])  # One engine stores, and another restores.
+@example([(0, 10**7, False), (9, 1, True)])
+def test_several_engines_get_the_verdict_of_one_with_all_their_traffic(engines):
+    def gauges(capacity, other, has_hits):
+        has_reuse = bool(capacity or has_hits)
+        seen = Evidence(
+            capacity=capacity, other=other, unknown=0, has_reuse=has_reuse, has_filled=True
+        )
         return Counter({verdict.gauge: weight for verdict, weight in judge(seen).items()})
 
-    together = gauges(*map(sum, zip(*counts, strict=True)))
-    if together.total() > len(counts):  # Each engine rounds its weight.
-        assert verdict_of(sum((gauges(*one) for one in counts), Counter())) is verdict_of(together)
+    together = gauges(*map(sum, zip(*engines, strict=True)))
+    if max(together.values()) > 3 * TOKEN_WEIGHT * len(engines):  # Each engine rounds its weight.
+        assert verdict_of(sum((gauges(*x) for x in engines), Counter())) is verdict_of(together)
 
 
 # ---------------------------------------------------------------- faults

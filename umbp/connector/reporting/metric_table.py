@@ -484,8 +484,8 @@ METRICS: Final = (
     _gauge(
         "size_verdict",
         {verdict.gauge: verdict.label for verdict in SizeVerdict},
-        "Above 0 for the engine's verdict on its pool's size, from the last hour of traffic. The "
-        "value weighs the evidence. For several engines, the verdict with the largest sum holds.",
+        "The weight of the evidence for each verdict on the pool's size, from the last hour of "
+        "traffic. The verdict with the largest weight holds. For several engines, sum the weights.",
         labels="verdict",
     ),
     _gauge(

@@ -25,6 +25,9 @@ A pool that holds only a part of one prompt evicts nothing, but is at least this
 _BLAMED_SHARE: Final = 0.5
 """A disk's speed is named if it explains this share of the capacity misses."""
 
+TOKEN_WEIGHT: Final = 10_000
+"""The weight of one token. Smaller weights say whether any engine has seen reuse."""
+
 FIND_MISSES: Final = (
     "If prompts should begin alike, a time or an id may part them. To find the place, set the "
     "options report_dir and explain_lookups, and run `umbp explain`."
@@ -108,18 +111,24 @@ class Evidence:
 
 
 def judge(seen: Evidence) -> dict[SizeVerdict, int]:
-    """Returns an engine's verdict with its weight, or nothing if it has had no requests."""
+    """Returns a weight for some verdicts. The largest is that of the engine's own verdict."""
     if not (prefill := seen.capacity + seen.other + seen.unknown):
         return {}
     allowed, doubtful = CAPACITY_SHARE_MAX * prefill, seen.capacity + seen.unknown
+    enough = SizeVerdict.LARGE_ENOUGH
     if seen.capacity > allowed and (cause := _cause_of_misses(seen)):
         verdict, weight = cause, seen.capacity - allowed
     elif doubtful > allowed:
         verdict, weight = SizeVerdict.UNKNOWN, doubtful - allowed
     else:
-        verdict = SizeVerdict.LARGE_ENOUGH if seen.has_reuse else SizeVerdict.NO_PREFIX_REUSE
-        weight = allowed - doubtful
-    return {verdict: math.floor(weight) + 1}
+        verdict, weight = enough, allowed - doubtful
+    weights = {enough: 0, verdict: TOKEN_WEIGHT * (math.floor(weight) + 1)}
+    # "No prefix reuse" outweighs "Large enough" by so little that one engine with reuse ends it.
+    if seen.has_reuse:
+        weights[enough] += TOKEN_WEIGHT // 2
+    elif verdict is enough:
+        weights[SizeVerdict.NO_PREFIX_REUSE] = weights[enough] + 1
+    return weights
 
 
 def _cause_of_misses(seen: Evidence) -> SizeVerdict | None:
