@@ -175,3 +175,27 @@ def test_an_urgent_prompt_lasts_as_long_as_with_lru_whatever_the_others_teach(tm
             if number >= 140 and number % 5 in (0, 3):
                 serve(("chat", number // 5), 0)
         assert all_.computed["chat"] <= 4 * 2 * ADDED_TOKENS
+
+
+@POLICIES
+@pytest.mark.parametrize("comes_back", [False, True])
+def test_a_monitor_leaves_a_queue_its_holds(tmp_path, policy, comes_back):
+    def with_monitor(priority):
+        with conversations(tmp_path, policy, pool_prompts=8) as all_:
+            ended = []
+
+            def send(name, turn):
+                ended.append(name)
+                if len(ended) % 10 == 0:
+                    chance = random.Random(0 if comes_back else len(ended))
+                    all_.engine.add(chance.choices(range(3, 500), k=6), 1, priority=priority)
+                if turn < 6:
+                    all_.send(name, 0)
+
+            all_.on_end = send
+            for number in range(12):
+                all_.send(("agent", number), 0)
+            all_.run()
+            return all_.computed["agent"]
+
+    assert with_monitor(-1) <= 1.15 * with_monitor(0)

@@ -11,6 +11,7 @@ arrivals, or in *ends*, which count the requests that have run and ended.
 """
 
 import bisect
+import math
 import operator
 from collections import deque
 from typing import Final, NamedTuple
@@ -29,6 +30,11 @@ stuck. After a shorter wait, a hold costs other requests less than it saves."""
 _CLASS_ENDS: Final = 4
 """How many requests must end with one priority until that priority counts as a *class* of requests,
 and not as one request's deadline."""
+
+_NEW_ROOM, _REUSE_ROOM = 2, 16
+"""The room that an urgent request needs, in times its tokens, or in times those that it has reused.
+Its next turn hits only if the pool also has room for what ends meanwhile. A new prompt gets little,
+because it may never come back."""
 
 _order_of: Final = operator.attrgetter("order")
 
@@ -65,17 +71,28 @@ class _Arrival(NamedTuple):
         return self.priority < priority and will_last
 
 
+class _Need(NamedTuple):
+    """The room, in ``tokens``, that a request with ``priority`` has needed after ``ends`` ends."""
+
+    priority: int
+    ends: int
+    tokens: int
+
+
 class HoldQueue:
     """Orders the waiting requests, and chooses those whose prefixes the pool should evict last.
 
     The first ``HELD_MAX`` requests get such a *hold*, unless more urgent requests keep passing
-    them. Say that batch requests have the priority 10, and chats 0. Once a batch request has ended,
-    each chat that arrives or ends takes the holds from all batch requests. They get their holds
-    back when as many requests have ended since that chat as are waiting. By then, LRU would have
-    dropped the chats, or the pool has room for both.
+    them and need the room. Say that batch requests have the priority 10, and chats 0. Once a batch
+    request has ended, each chat that arrives or ends takes holds from the last batch requests: the
+    same share of them as it needs of the pool. They get these back when as many requests have ended
+    since that chat as are waiting. By then, LRU would have dropped the chat, or the pool has room
+    for both.
 
-    ``unit_tokens`` is the size of a hash block. A shorter request has nothing to store, so its
-    arrival costs no other request its hold.
+    ``unit_tokens`` is the size of a hash block. A shorter request has nothing to store.
+
+    Attributes:
+        pool_tokens: About how many tokens the pool holds.
     """
 
     def __init__(self, unit_tokens: int) -> None:
@@ -89,6 +106,8 @@ class HoldQueue:
         self._ended_priority: int | None = None
         # The oldest is the most urgent, because an arrival replaces all that are no more urgent.
         self._arrivals: deque[_Arrival] = deque()
+        self._needs: deque[_Need] = deque(maxlen=2 * HELD_MAX)
+        self.pool_tokens = math.inf
 
     def arrive(self, request: Request, tokens: int, priority: int) -> Record:
         """Returns the record of a new request, with its turn by priority and arrival.
@@ -98,7 +117,7 @@ class HoldQueue:
         is_urgent = self._ended_priority is not None and priority < self._ended_priority
         order, self._count = (priority, self._count), self._count + 1
         if tokens >= self._unit_tokens:
-            self._arrive(priority)
+            self._arrive(priority, _NEW_ROOM * tokens)
         return Record(request, order, is_urgent)
 
     def add(self, record: Record, tokens: int) -> None:
@@ -131,8 +150,11 @@ class HoldQueue:
             if len(ended) > HELD_MAX:
                 del ended[next(iter(ended))]
             self._ended_priority = max(ended)
+        needed = _REUSE_ROOM * record.reused_tokens
         if record.is_urgent:  # Its conversation will come back, however long this request has run.
-            self._arrive(priority)
+            self._arrive(priority, max(needed, _NEW_ROOM * record.tokens))
+        elif needed:
+            self._needs.append(_Need(priority, self._ends, needed))
 
     def wanted(self) -> dict[Record, None]:
         """Returns the requests that should have holds, in the order in which they will start.
@@ -140,21 +162,32 @@ class HoldQueue:
         Returns the same dictionary object until the queue changes.
         """
         if self._wanted is None:
-            first = self._waiting[:HELD_MAX]
+            kept = first = self._waiting[:HELD_MAX]
+            since = self._ends - len(self._waiting)
             for arrival in self._arrivals:
-                is_recent = self._ends - arrival.ends <= len(self._waiting)
-                if is_recent and first and arrival.priority < first[-1].order[0]:
-                    first = [one for one in first if not arrival.passes(one.order)]
+                if arrival.ends >= since and kept and arrival.priority < kept[-1].order[0]:
+                    kept = [one for one in kept if not arrival.passes(one.order)]
             self._wanted = dict.fromkeys(first)
+            if len(kept) < len(first):
+                passed = sorted(self._wanted.keys() - kept, key=_order_of, reverse=True)
+                for one in passed[: int(len(passed) * self._needed_share(passed, since))]:
+                    del self._wanted[one]
         return self._wanted
 
-    def _arrive(self, priority: int) -> None:
+    def _needed_share(self, passed: list[Record], since: int) -> float:
+        """Returns the share of these requests' room that more urgent ones have needed lately."""
+        priority = passed[0].order[0]
+        needs = (one.tokens for one in self._needs if one.ends >= since and one.priority < priority)
+        return sum(needs) / max(1, min(self.pool_tokens, sum(one.tokens for one in passed)))
+
+    def _arrive(self, priority: int, needed_tokens: int) -> None:
         """Records a request's arrival, and drops those that are no more urgent or too old.
 
         Does nothing until a request has ended.
         """
         if self._ended_priority is None:
             return
+        self._needs.append(_Need(priority, self._ends, needed_tokens))
         arrivals = self._arrivals
         while arrivals and arrivals[-1].priority >= priority:
             arrivals.pop()

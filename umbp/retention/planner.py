@@ -60,6 +60,12 @@ class Retention:
             record = self._records[request] = self.refreshes.queue.arrive(request, tokens, priority)
         self.refreshes.enqueue(record, tokens)
 
+    def set_aside(self, request: Request) -> None:
+        """Later requests may pass a waiting one, so the rest of its prefix loses its hold."""
+        if (record := self._records.get(request)) is not None:
+            self.refreshes.queue.remove(record)
+            self._release(record)
+
     def admitted(self, request: Request) -> None:
         """A request has got GPU blocks, so it gets no new hold. One that it has lasts on."""
         if (record := self._records.get(request)) is not None:
@@ -104,6 +110,8 @@ class Retention:
         run, policy = record.run or self._begin_run(record), self.policy
         found = max(run.resumed_tokens, ending.found_tokens)
         run.priority = policy.observe(request, ending, run.queued, found)
+        record.reused_tokens = policy.reused_tokens
+        self.refreshes.queue.pool_tokens = policy.pool_tokens
         if record.is_urgent:
             # However much the others reuse, LRU would keep this prompt longer than theirs.
             run.priority = policy.now

@@ -81,6 +81,16 @@ class RetentionPolicy:
         return self._model.now
 
     @property
+    def reused_tokens(self) -> int:
+        """How much the last request has reused, apart from a prefix that is in constant use."""
+        return self._model.reuse.size * self._rules.hash_tokens
+
+    @property
+    def pool_tokens(self) -> float:
+        """How many tokens the pool holds. An estimate, unless the pool is the engine's own."""
+        return self._model.pool_size * self._rules.hash_tokens
+
+    @property
     def is_undersized(self) -> bool:
         """Whether the pool is exclusive, and still has no room for the KV of running requests."""
         return self.is_exclusive and self._model.is_too_small and self._rules.is_simple

@@ -70,6 +70,7 @@ class Record:
         order: Its turn in the queue, which it keeps through preemptions.
         is_urgent: A less urgent request had already ended when this request arrived.
         tokens: Its length when it last entered the queue.
+        reused_tokens: Once it has ended, how much of its prompt an earlier turn has had.
         held_since: The value of ``RetentionPolicy.now`` when its last hold began.
         due_blocks: While it runs, the ``Refreshes.moved_blocks`` at which its refresh is due.
         due_s: The time at which that refresh is due at the latest.
@@ -79,6 +80,7 @@ class Record:
     order: Order
     is_urgent: bool
     tokens: int = 0
+    reused_tokens: int = 0
     is_waiting: bool = False
     has_ended: bool = False
     hold: Hold | None = None

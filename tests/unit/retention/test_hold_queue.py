@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Which waiting requests are held, and in which order the pool hears of them."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -11,11 +12,15 @@ TOKENS = 64
 
 
 class Engine:
-    """Requests are names. ``pool`` has the holds as a pool ranks them, the last to evict first."""
+    """Requests are names. ``pool`` has the holds as a pool ranks them, the last to evict first.
 
-    def __init__(self):
+    By default, a single prompt needs the whole pool.
+    """
+
+    def __init__(self, pool_prompts=1):
         self._now_s, self.pool, self.records = 0.0, [], {}
         self.refreshes = Refreshes(16, 1.0, 1.0, 1 << 40)
+        self.refreshes.queue.pool_tokens = pool_prompts * TOKENS
 
     def arrive(self, name, priority, tokens=TOKENS):
         self.records[name] = self.refreshes.queue.arrive(name, tokens, priority)
@@ -26,13 +31,14 @@ class Engine:
         if self.refreshes.release(self.records[name]):
             self.pool.remove(name)
 
-    def end(self, name, *, has_run=True):
+    def end(self, name, *, has_run=True, reused=0):
         self.start(name)
+        self.records[name].reused_tokens = reused
         self.refreshes.queue.forget(self.records[name], has_run=has_run)
 
-    def serve(self, name, priority, tokens=TOKENS):
+    def serve(self, name, priority, tokens=TOKENS, reused=0):
         self.arrive(name, priority, tokens)
-        self.end(name)
+        self.end(name, reused=reused)
 
     def step(self):
         due = self.refreshes.take_due(self._now_s) if self.refreshes.are_due(self._now_s) else []
@@ -52,8 +58,8 @@ class Engine:
         return self.pool
 
 
-def with_backlog(count=4):
-    engine = Engine()
+def with_backlog(count=4, pool_prompts=1):
+    engine = Engine(pool_prompts)
     engine.serve("first job", 10)
     for number in range(count):
         engine.arrive(number, 10)
@@ -114,6 +120,15 @@ def test_the_end_of_a_long_chat_counts_like_its_arrival():
     assert engine.held() == [3, 4]
     engine.end("chat")
     assert engine.held() == []
+
+
+@pytest.mark.parametrize(
+    ("tokens", "reused", "kept"), [(16, 0, 31), (2 * TOKENS, 0, 24), (16, 16, 28), (256, 256, 0)]
+)
+def test_an_urgent_request_takes_only_the_room_that_it_needs_from_the_end(tokens, reused, kept):
+    engine = with_backlog(32, pool_prompts=32)
+    engine.serve("urgent", 0, tokens, reused)
+    assert engine.held() == list(range(kept))
 
 
 def test_urgent_requests_without_a_block_take_no_hold():

@@ -278,6 +278,11 @@ class ReuseModel:
         return self._judge.is_exclusive
 
     @property
+    def pool_size(self) -> float:
+        """The capacity of the pool's largest tier, as hits and misses have shown it."""
+        return self._horizon.size
+
+    @property
     def is_too_small(self) -> bool:
         """Whether enough prompts have come back just after an LRU pool would have evicted them."""
         return self._judge.is_too_small
