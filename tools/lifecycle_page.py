@@ -14,6 +14,7 @@ import attrs
 from umbp.connector.vllm_compat.last_steps import TIMEOUT_S as SHUTDOWN_S
 from umbp.fsm.compile import EffectMachine, compile_dispatch
 from umbp.fsm.core import LEASE_MACHINE, REQUEST_MACHINE
+from umbp.fsm.giving_way import ASIDE_MAX
 from umbp.fsm.jobs import JOB_BOUNDS, JOB_MACHINE, JOB_STARTS, JOB_TABLE, JobState
 from umbp.fsm.lease import LeaseState
 from umbp.fsm.limits import PATIENCE_S, CoreLimits
@@ -149,7 +150,8 @@ def _wait_section() -> Iterator[str]:
         "or `store`), or that vLLM has preempted, unless that one lacks a LoRA slot. "
         "vLLM's order decides which request is later. "
         f"A step passes over at most {SKIPS_MAX} waiting requests, apart from those whose lookup "
-        "begins in it. The requests behind `lookup_again` may begin their lookups.\n"
+        f"begins in it, and up to {ASIDE_MAX} that wait for `lost_prefix`. "
+        "The requests behind `lookup_again` may begin their lookups.\n"
     )
     yield (
         f"A load is *slow* if it has outlasted {PATIENCE_S * 1000:g} ms and a step. If no request "

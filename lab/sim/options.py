@@ -11,6 +11,7 @@ MAX_TOKENS: Final = 128
 _IF_SET: Final = (
     *("enable_lookup", "keep_load_failure_policy", "key_namespace", "total_capacity_bytes"),
     *("eviction_policy", "dedup_tp_replicated_kv", "report_dir", "explain_lookups", "trace_bytes"),
+    "lost_prefix_wait_percent",
 )
 """Options whose default in the simulator is that of umbp."""
 
@@ -183,6 +184,7 @@ class EngineOptions:
     has_foreign_scheduler: bool = False
     has_fault_tolerance: bool = False
     prunes_videos: bool = False
+    lost_prefix_wait_percent: int = 150
 
     @property
     def rank_count(self) -> int:

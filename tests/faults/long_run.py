@@ -82,7 +82,7 @@ class OrderedEngine(SimEngine):
                 wait = context.wait
                 if wait is Wait.TURN and context in side.delayed and context.answered_s >= began_s:
                     wait = Wait.LOOKUP  # Its answer came later in the same step.
-                allowed = {Wait.LOOKUP, Wait.SHARED_LOAD, Wait.GPU_HIT}
+                allowed = {Wait.LOOKUP, Wait.SHARED_LOAD, Wait.GPU_HIT, Wait.LOST_PREFIX}
                 allowed |= {Wait.PLACE} if is_slow and not loaded else set()
                 assert wait in allowed, f"overtaken in {wait}"
         self._parked_s = {one: self._parked_s.get(one, began_s) for one in side.core.parked_loads}

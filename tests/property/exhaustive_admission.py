@@ -13,6 +13,7 @@ umbp prevents a deadlock. In every state:
 * an offer that umbp repeats without an event is what the core would decide;
 * a request with nothing to load may break the rules on order only in an idle engine behind a slow
   load, and may then not be kept waiting by loads, unless it would take their blocks;
+* a request whose prefix is lost is passed only until its deadline, and by none that is less urgent;
 * all requests start if transfers and running requests end, and then nothing is left.
 """
 
@@ -34,7 +35,8 @@ from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.vllm_compat import may_read_external_kv
 from umbp.connector.vllm_compat.batch import VllmBatch
 from umbp.errors import UmbpError
-from umbp.fsm import Core, CoreLimits, LeaseKind, RequestState, Wait
+from umbp.fsm import Core, CoreLimits, LeaseKind, PrefixLost, RequestState, Wait
+from umbp.fsm.waits import Fact
 
 Status = enum.Enum("Status", "WAITING WAITING_FOR_REMOTE_KVS RUNNING PREEMPTED", module=__name__)
 
@@ -44,6 +46,7 @@ class Scene:
     """Each letter of a prompt is a block, and the pool has the capital ones.
 
     ``loras`` and ``priorities`` have a digit for each prompt. The batch holds one adapter.
+    ``lost`` has the numbers of the prompts whose prefixes are lost.
     """
 
     prompts: tuple[str, ...]
@@ -54,6 +57,7 @@ class Scene:
     seq_slots: int = 8
     loras: str = ""
     priorities: str = ""
+    lost: str = ""
 
 
 @attrs.define(eq=False)
@@ -203,8 +207,18 @@ class World:
         near.batch = VllmBatch(self)
         self.side.bind(one_group_rules(), self.pool, near)
         self.side._matcher._lazy = near
+        self.side._matcher._gatherers[Fact.LOSS] = self._lose
         self.arrived, self.waiting, self.holding, self.running = 0, [], [], []
         self.jobs, self.held, self.past = [], set(), set()
+
+    def _lose(self, inquiry):
+        own = inquiry.request
+        if own.request_id in self.scene.lost:
+            self.side._driver.give(PrefixLost(own.request_id, UNIT_TOKENS, 1.0))
+
+    def _is_aside(self, request):
+        until_s = self.core.queue.way.until_s.get(self.core.requests[request.request_id], 0)
+        return until_s > self.near.now_s
 
     # ------------------------------------------------------------ what ``VllmBatch`` reads
 
@@ -373,9 +387,14 @@ class World:
             return tokens is None or self._admit(request, hit, 0, is_async=False)
         if self.is_idle and tokens is None:
             return True
+        if wait is Wait.LOST_PREFIX and not self._is_aside(request):
+            raise Violation("a request gives way after its deadline")
+        aside = [one for one in asked if self._is_aside(one)]
+        is_behind |= any(one.priority < request.priority for one in aside)
         if self.near.is_stopped:
             waits_for_place = wait is Wait.PLACE and self._loading()
-            if not (request.has_wanted_room or is_behind or waits_for_place):
+            is_in_vain = self._is_aside(request) and any(one.has_wanted_room for one in self.live)
+            if not (request.has_wanted_room or is_behind or waits_for_place or is_in_vain):
                 raise Violation(f"a request that waits for {wait} holds up the queue")
             return False
         if tokens is None and "deaf" not in self.near.flags:
@@ -515,6 +534,7 @@ class World:
             core.parked_loads,
             core.postponed,
             core.other_loads,
+            core.queue.way.until_s,
         )
         taken = self.scene.blocks - pool.get_num_free_blocks()
         return (
@@ -529,6 +549,7 @@ class World:
     def key(self):
         core, now_s = self.core, self.near.now_s
         queue, steps = self.side._matcher.queue, self.core.steps
+        way = queue.way
         with_holds = [one.request for one in self.side.retention.refreshes.held]
 
         def block(at):
@@ -551,7 +572,7 @@ class World:
                 *(own.skips_lookups, own.skips_stores, own.planned_tokens, own.epoch),
                 *(own.local_tokens, own.hit_end_tokens, own in with_holds),
                 not one.table and (own.answered_s < now_s, own.wait_deadline_s < now_s),
-                own.deadline_s < now_s,
+                *(own.deadline_s < now_s, own.lost_tokens, self._is_aside(one), own is way._taker),
                 own.is_parked
                 and (own.wait_deadline_s < now_s, own.wait_deadline_s < steps.heard_s),
                 own.state is RequestState.ASKING and (own.is_asked_again, one.has_answer),
@@ -567,6 +588,7 @@ class World:
             *map(frozenset, (self.near.flags, self.past, self.held, queue.slots.closed)),
             *(queue._has_slow_load, queue._is_idle, core.stores_keep_up),
             queue._has_slow_load and queue._searched_s < now_s,
+            (way._has_takers, way._free_blocks) if way.until_s else None,
         )
 
 

@@ -43,6 +43,9 @@ SCENES = {
     "a slow load and memory": Scene(("AB", "CDE", "f"), 6, ("pause",)),
     "a slow load and a slot": Scene(("A", "B", "c"), 6, ("pause",), seq_slots=1, loras="112"),
     "a closed queue": Scene(("A", "b"), 4, ("weights", "epoch", "pins", "failures")),
+    "lost prefixes": Scene(("ab", "c", "DE"), 5, ("pause",), lost="01"),
+    "a lost prefix and priorities": Scene(("a", "B", "c"), 4, (), priorities="001", lost="0"),
+    "a lost prefix and adapters": Scene(("a", "b", "C"), 6, (), loras="121", lost="1"),
     "a preempted request": Scene(("A", "A"), 4, ("preempt",), AdmissionOptions(load_async=False)),
 }
 

@@ -4,6 +4,7 @@
 They read vLLM's queue and blocks. Of umbp, they read only waits, hits, open stores and the reserve.
 """
 
+import math
 from collections.abc import Container
 from typing import Final
 
@@ -75,7 +76,8 @@ def _loads_have_blocks(engine: ScenarioEngine) -> bool:
 class WaitsEnd(Watcher):
     """The first request of the queue outlasts few *turnovers*, apart from its limited waits.
 
-    A turnover ends when all requests that had blocks at its start have given them back.
+    A turnover ends when all requests that had blocks at its start have given them back. None counts
+    while the request is set aside. That ends at a deadline, which never moves.
     """
 
     promise = "every wait ends"
@@ -87,11 +89,15 @@ class WaitsEnd(Watcher):
         self._holders: set[Request] = set()
         self._is_owed, self._turnovers = False, 0
         self._running: list[Request] = []
+        self._aside_s: dict[Request, float] = {}
 
     def after_schedule(self, batch: SimBatch) -> None:
         engine = self.engine
         if not self.applies:
             return
+        for one, until_s in engine.connector.scheduler_side.core.queue.way.until_s.items():
+            if self._aside_s.setdefault(one.source, until_s) != until_s or until_s == math.inf:
+                raise Starved(f"{one.request_id} is set aside without a fixed deadline")
         old = {one for one in self._running if one.status == RequestStatus.RUNNING}
         first = next(iter(_queue(engine, old)), None)
         if first is not self._first:
@@ -100,6 +106,8 @@ class WaitsEnd(Watcher):
         if first is None or first.num_preemptions or first in self._running:
             return
         self.judged.add(first)
+        if self._aside_s.get(first, -math.inf) > engine.world.clock.now():
+            return
         # vLLM itself passes over a request for as long as running ones have all slots.
         others = set(map(_adapter, old)) - {0, _adapter(first)}
         self._is_owed |= not _adapter(first) or len(others) < engine.options.max_loras

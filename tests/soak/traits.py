@@ -135,6 +135,8 @@ TRAITS: Final = (
     _trait("stored answers", "save_decode_cache", save_decode_cache=True),
     _trait("no stored answers", save_decode_cache=False),
     _trait("lazy_offload", "lazy_offload", lazy_offload=True),
+    _trait("vLLM's order", "lost_prefix_wait_percent", 0.05, lost_prefix_wait_percent=0),
+    _trait("long waits for lost prefixes", "", 0.3, lost_prefix_wait_percent=3000),
     _trait("a quarantine", "load_failure_quarantine_ms", load_failure_quarantine_ms=3000),
     _trait("few pins", "max_pinned_percent", max_pinned_percent=25),
     _trait(

@@ -319,6 +319,7 @@ _REQUESTS: Final = (
         "Requests wait for their turn behind one that waits for something else. If they wait for "
         "room, the GPU's KV cache or the batch is full.",
         _gauge("their turn", "live_requests", 'wait="turn"')
+        | _gauge("cached conversations to pass", "live_requests", 'wait="lost_prefix"')
         | _gauge("room", "live_requests", 'wait=~"room|reserved|place|lora_slot"')
         | _gauge("a lookup", "live_requests", 'wait=~"lookup|lookup_again|lookup_limit"')
         | _gauge("a load", "live_requests", 'wait=~"load|shared_load|gpu_hit|other_load"')
@@ -331,6 +332,7 @@ _REQUESTS: Final = (
         "If requests are preempted or held back, the GPU's KV cache is too small for this traffic.",
         _per_minute("requests preempted", "preemptions_total")
         | _per_minute("requests held back", "admissions_delayed_total")
+        | _per_minute("requests set aside", "requests_set_aside_total")
         | _per_minute("lookups delayed", "lookups_delayed_total"),
     ),
 )

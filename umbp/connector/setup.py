@@ -136,6 +136,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         options=AdmissionOptions(
             load_async=load_async(options.load_async, vllm_config, kv_cache_config),
             lookup_async=options.lookup_async,
+            lost_prefix_wait_percent=options.lost_prefix_wait_percent,
             store=transfer.is_kv_producer,
             save_decode_cache=options.save_decode_cache
             and _may_store_decode_kv(vllm_config, kv_cache_config),

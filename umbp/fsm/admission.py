@@ -29,9 +29,19 @@ _FOR_BLOCKS: Final = (Wait.RESERVED, Wait.STORE)
 
 
 def enqueue(core: "Core", request: RequestContext, event: events.RequestArrived) -> None:
-    """Marks a request as new, and records its LoRA adapter."""
-    request.is_new, request.adapter = True, event.adapter
+    """Marks a request as new, and records its LoRA adapter and its priority."""
+    request.is_new, request.adapter, request.priority = True, event.adapter, event.priority
+    core.queue.way.note_arrival()
     core.emit(NotePhase(request, _WAITING, event.tokens, event.priority))
+
+
+def set_aside(core: "Core", request: RequestContext, event: events.PrefixLost) -> None:
+    """Records a lost prefix. For the event's time, if any, later requests may pass its request."""
+    request.lost_tokens = event.tokens
+    if event.wait_s > 0:
+        core.queue.way.until_s[request] = core.now_s + event.wait_s
+        core.counters.requests_set_aside += 1
+        core.emit(NotePhase(request, Phase.SET_ASIDE))
 
 
 def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) -> None:
@@ -123,6 +133,7 @@ def leave_queue(core: "Core", request: RequestContext) -> None:
     request.wait = request.joined = request.object_pin = None
     request.is_parked = False
     request.offered_free_blocks = -1
+    core.queue.way.until_s.pop(request, None)
 
 
 def park(core: "Core", request: RequestContext, event: events.OtherLoadAdmitted) -> None:

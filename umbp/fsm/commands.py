@@ -123,6 +123,8 @@ class Phase(enum.Enum):
 
     WAITING = "waiting"
     """It has arrived, or was preempted."""
+    SET_ASIDE = "set_aside"
+    """It still waits, and later requests may pass it."""
     ADMITTED = "admitted"
     """It has got blocks, and may have to load first."""
     STARTED = "started"

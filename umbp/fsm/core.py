@@ -144,6 +144,7 @@ class Core(StoreRules):
         self._handlers: dict[type[Any], Callable[[Any], None]] = {
             events.RequestArrived: self._on_lookup_asked,
             events.AdmissionAsked: self._on_request_event,
+            events.PrefixLost: self._on_request_event,
             events.ObjectsPinned: self._on_request_event,
             events.BlocksGranted: self._on_request_event,
             events.OtherLoadAdmitted: self._on_request_event,
@@ -203,7 +204,8 @@ class Core(StoreRules):
                 if subject.state is _FAILED:
                     self._close(subject)
             elif subject.is_new or (
-                subject.is_parked and isinstance(_EXPIRED[subject.state], events.Forgotten)
+                (subject.is_parked or subject in self.queue.way.until_s)
+                and isinstance(_EXPIRED[subject.state], events.Forgotten)
             ):
                 self.deadlines.set(subject, now_s + self.limits.idle_timeout_s)
             else:

@@ -37,6 +37,7 @@ class CoreCounters:
     loads_shared: int = 0
     admissions_put_off: int = 0
     lookups_put_off: int = 0
+    requests_set_aside: int = 0
     tokens_restored: int = 0
     stores_started: int = 0
     stores_settled: int = 0

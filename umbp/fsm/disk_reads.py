@@ -140,6 +140,10 @@ class DiskReads:
             and not (request.is_asked_again and request.wait is Wait.TURN)
         )
 
+    def left_of(self, request: RequestContext) -> int:
+        """Returns how many tokens the disk has beyond a request's hit."""
+        return self._choices[request].left_tokens if request in self._choices else 0
+
     def admitted(self, request: RequestContext) -> None:
         """Adds to ``left_tokens`` the tokens on disk that an admitted request computes instead."""
         if choice := self._choices.get(request):

@@ -56,6 +56,7 @@ class AdmissionAsked:
         awaits_weights: The workers have yet to report on their check of the weights.
         awaits_epoch: Another engine has reset the pool, or may have.
         awaits_pins: A running request lacks room, and a transfer will soon free blocks.
+        gives_way: It is set aside, and a later request may be able to start in its place.
     """
 
     request_id: str
@@ -80,6 +81,19 @@ class AdmissionAsked:
     awaits_weights: bool = False
     awaits_epoch: bool = False
     awaits_pins: bool = False
+    gives_way: bool = False
+
+
+@value(eq=False)
+class PrefixLost:
+    """The GPU and the pool have evicted the KV of ``tokens`` of a waiting request's prompt.
+
+    Later requests may pass it for ``wait_s`` from now, which may be 0.
+    """
+
+    request_id: str
+    tokens: int
+    wait_s: float
 
 
 @value(eq=False)
@@ -487,6 +501,7 @@ Event: TypeAlias = (
     | ObjectsPinned
     | BlocksGranted
     | OtherLoadAdmitted
+    | PrefixLost
     | LookupAsked
     | LookupAnswered
     | LoadAdmitted

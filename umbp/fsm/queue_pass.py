@@ -22,6 +22,7 @@ import attrs
 from umbp.fsm.admission import may_pin
 from umbp.fsm.commands import Delay
 from umbp.fsm.events import AdmissionAsked
+from umbp.fsm.giving_way import GivingWay
 from umbp.fsm.limits import PATIENCE_S
 from umbp.fsm.lora_slots import LoraSlots
 from umbp.fsm.request import RequestContext, Wait
@@ -33,10 +34,12 @@ if TYPE_CHECKING:
 
 # Before Python 3.12, access to the members of an enum is slow.
 _ROOM: Final = Wait.ROOM
+_LOST_PREFIX: Final = Wait.LOST_PREFIX
 _FOR_LOAD: Final = (Wait.LOAD, Wait.OTHER_LOAD)
 _KEEP_A_SEQ_SLOT: Final = (Wait.LOOKUP, Wait.SHARED_LOAD, Wait.GPU_HIT)
 _IN_QUEUE: Final = Fact.QUEUE
 _HIT: Final = Fact.HIT
+_LOSS: Final = Fact.LOSS
 _GPU_BLOCKS: Final = Fact.GPU_BLOCKS
 _UNSTORED: Final = Fact.UNSTORED
 _OVERLAP: Final = Fact.OVERLAP
@@ -59,6 +62,7 @@ class Inquiry:
     Attributes:
         source: The engine's request object. The core does not read it.
         whole_tokens: The engine's own hit in all groups. ``facts.local_tokens`` may grow beyond it.
+        now_s: When the engine asks.
         hit: How many tokens can be loaded, or None if that is unknown.
     """
 
@@ -66,11 +70,13 @@ class Inquiry:
     source: Any
     facts: AdmissionAsked
     whole_tokens: int
+    now_s: float
     hit: int | None = None
 
 
 Gatherers: TypeAlias = Mapping[Fact, Callable[[Inquiry], None]]
-"""The connector's function for each fact but ``QUEUE``, and maybe ``GPU_BLOCKS`` or ``OVERLAP``."""
+"""The connector's function for each fact but ``QUEUE``. It may lack ``LOSS``, ``GPU_BLOCKS`` and
+``OVERLAP``."""
 
 
 class QueuePass:
@@ -85,6 +91,7 @@ class QueuePass:
         passed: Those that the engine has passed over in this step for a lookup or for another
             request's load. They need a sequence slot as soon as that ends.
         slots: Who may use the engine's LoRA slots.
+        way: Who gives way to later requests.
     """
 
     def __init__(self, core: "Core") -> None:
@@ -110,6 +117,7 @@ class QueuePass:
         # The lookup that was open before the engine asked about the present request.
         self._question_id: int | None = None
         self.slots = LoraSlots()
+        self.way = GivingWay(core.limits.hash_tokens)
         # See ``AdmissionAsked``. Both hold for a whole step.
         self._has_slow_load = self._is_idle = False
         # When a way through the whole queue last found no request to start.
@@ -139,7 +147,8 @@ class QueuePass:
         """Returns two tuples of facts that may make a request wait: before and after its lookup."""
         core, before = self._core, self._always
         after: Facts = ()
-        if self._closed_by is not None or (self._first is not None and self._first is not request):
+        first = self._first
+        if self._closed_by or self.way.until_s or (first is not None and first is not request):
             before = _QUEUE
         if request.adapter is not None:
             before += _ADAPTER
@@ -201,6 +210,12 @@ class QueuePass:
             if not facts.is_idle or inquiry.hit != 0:
                 return
             facts.is_behind = facts.is_behind_lookup = False
+        if _LOSS in gatherers and not (request.keeps_turn or request.lost_tokens):
+            gatherers[_LOSS](inquiry)
+            if request in self.way.until_s:
+                self.way.gather(request, facts, inquiry.now_s)
+                if facts.gives_way or facts.is_behind:
+                    return
         if inquiry.hit and _GPU_BLOCKS in gatherers:
             gatherers[_GPU_BLOCKS](inquiry)
         hit, tested = inquiry.hit, 0
@@ -253,12 +268,15 @@ class QueuePass:
         elif self._first not in (None, inquiry.request):
             looks_ahead = self._looks_ahead or self._is_idle
             facts.is_behind, facts.is_behind_lookup = not looks_ahead, looks_ahead
+        elif self.way.until_s:
+            self.way.gather(inquiry.request, facts, inquiry.now_s)
 
     def note(self, delay: Delay) -> None:
         """Records that a request waits in this step, and whether later requests may pass it."""
         request = delay.request
         self._delaying.add(request)
-        self._skipped += request.question_id in (None, self._question_id)
+        if delay.wait is not _LOST_PREFIX:
+            self._skipped += request.question_id in (None, self._question_id)
         if delay.wait in _KEEP_A_SEQ_SLOT:
             self.passed.append(request)
         if not delay.may_pass and self._first is None:
@@ -267,6 +285,7 @@ class QueuePass:
     def end(self) -> None:
         """Ends this step's pass: publishes its waiting requests in ``delayed``, and starts anew."""
         self._first, self._looks_ahead, self._skipped, self._closed_by = None, False, 0, None
+        self.way.end_pass()
         if self.delayed or self._delaying:
             self.delayed, self._delaying, self.passed = self._delaying, set(), []
 

@@ -54,6 +54,7 @@ class Wait(enum.Enum):
     EPOCH = "epoch"
     PINS = "pins"
     TURN = "turn"
+    LOST_PREFIX = "lost_prefix"
     ADAPTER = "adapter"
     GPU_HIT = "gpu_hit"
     LOOKUP_AGAIN = "lookup_again"
@@ -124,6 +125,7 @@ class RequestContext(Timed):
     generation: int  # Unique id of this generation.
     epoch: int  # All keys of this generation contain it.
     adapter: Any = None  # The reading of its LoRA adapter. The core does not look into it.
+    priority: int = 0  # The lowest starts first.
 
     # ---- The state in the table, and its deadline. ``Core`` writes them.
     state: RequestState = RequestState.QUEUED
@@ -166,6 +168,7 @@ class RequestContext(Timed):
     hit: Any = None  # What it found. The core does not read it.
 
     # ---- The wait, and the last offer to the engine. ``admission`` writes these.
+    lost_tokens: int = 0  # Tokens after its hit that have had KV, if they are many.
     wait_deadline_s: float = math.inf  # When ``wait`` is overdue, or a load counts as slow.
     joined: "TransferLease | None" = None  # Another request's load that it has waited for.
     joined_tokens: int = 0  # Tokens in the engine's own cache when that wait began.

@@ -48,7 +48,7 @@ Each state has a deadline, except final states and states that the core leaves a
 deadline has passed, the core creates an event. For example, a lookup without an answer becomes a
 miss, and the core asks the workers to cancel a late transfer. Every row restarts the deadline,
 except rows with ``STAY``. The core forgets no parked request, because its reserve must last, and
-none that the engine has not reached, because a batch may queue for hours.
+none that is set aside or not yet reached, because a batch may queue for hours.
 
 **Invariants**
 
@@ -99,6 +99,7 @@ REQUEST_TABLE: Final = (
     # Waiting. These rows change ``RequestContext.wait``, whose table is in ``waits``.
     Row(events.RequestArrived, (_P.QUEUED,), STAY, admission.enqueue),
     Row(events.AdmissionAsked, (*NOT_ADMITTED, _P.PREEMPTED), STAY, admission.decide),
+    Row(events.PrefixLost, (_P.ANSWERED,), STAY, admission.set_aside),
     Row(events.ObjectsPinned, (_P.ANSWERED,), STAY, admission.promise_load),
     Row(events.ObjectsPinned, (_P.LOADING,), STAY, admission.start_ahead),
     Row(events.BlocksGranted, (*NOT_ADMITTED, _P.RUNNING), STAY, admission.grant_blocks),

@@ -34,7 +34,7 @@ _STALLED: Final = LeaseState.STALLED
 
 SKIPS_MAX: Final = 32
 """The most waiting requests that one step passes over. A request whose lookup begins in the step
-does not count, because open lookups have their own limit."""
+does not count, because open lookups have their own limit. So have those that are set aside."""
 
 STORE_WAITS_MAX: Final = 256
 """The most steps in which requests wait for deferred stores while no such store ends. Otherwise, a
@@ -60,10 +60,11 @@ class Fact(enum.Enum):
     Each value names the fields of ``AdmissionAsked`` that carry the fact.
     """
 
-    QUEUE = "is_behind, is_behind_lookup, awaits_weights, awaits_epoch, awaits_pins"
+    QUEUE = "is_behind, is_behind_lookup, awaits_weights, awaits_epoch, awaits_pins, gives_way"
     ADAPTER = "lacks_adapter"
     OPEN_LOADS = "hits_open_load"
     HIT = "none: the core has the lookup's answer"
+    LOSS = "none: the core gets PrefixLost"
     GPU_BLOCKS = "local_tokens, raised by the blocks of the hit that the GPU still has"
     SHARED_LOAD = "shared_job_id, joined_is_gone"
     BATCH = "batch, lapsed_blocks"
@@ -234,6 +235,16 @@ WAITS: Final = {
         may_pass=False,
         needs=(Fact.QUEUE,),
         ends_because="The waits of the earlier requests end.",
+    ),
+    Wait.LOST_PREFIX: WaitRow(
+        lambda _core, _request, facts, _hit: facts.gives_way,
+        "No later request of its priority can start whose prefix is cached or new.",
+        may_pass=True,
+        needs=(Fact.QUEUE,),
+        ends_because=(
+            "It has a deadline: at most `lost_prefix_wait_percent` of the time to prefill what "
+            "the earlier requests reuse."
+        ),
     ),
     # Keep this row above all that need the lookup, which would ask for another model's KV.
     Wait.ADAPTER: WaitRow(

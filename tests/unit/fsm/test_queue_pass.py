@@ -54,7 +54,7 @@ class Engine(Driver):
             setattr(inquiry.facts, name, value)
 
     def inquiry(self):
-        return Inquiry(self.request(), None, AdmissionAsked("a", 0, FREE), 0)
+        return Inquiry(self.request(), None, AdmissionAsked("a", 0, FREE), 0, 0.0)
 
     def verdict(self):
         inquiry, self.gathered = self.inquiry(), []
@@ -110,7 +110,7 @@ def test_no_costly_fact_is_gathered_below_a_row_that_holds(holds, costly):
 def test_a_fact_that_cannot_matter_is_not_gathered():
     engine = Engine(is_busy=False)
     assert isinstance(engine.verdict(), Load)
-    assert engine.gathered == [Fact.HIT, Fact.GPU_BLOCKS, Fact.OVERLAP]
+    assert engine.gathered == [Fact.HIT, Fact.LOSS, Fact.GPU_BLOCKS, Fact.OVERLAP]
 
 
 @pytest.mark.parametrize(

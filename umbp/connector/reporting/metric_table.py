@@ -279,6 +279,11 @@ METRICS: Final = (
         "lookups_put_off",
         "Times that a lookup waited because many others were open.",
     ),
+    _counter(
+        "requests_set_aside_total",
+        "requests_set_aside",
+        "Requests that later ones were allowed to pass, because their prefix was evicted.",
+    ),
     _counter("preemptions_total", "preemptions", "Preempted requests."),
     _counter(
         "resets_total",

@@ -25,6 +25,7 @@ class AdmissionOptions:
 
     load_async: bool = True
     lookup_async: bool = False
+    lost_prefix_wait_percent: int = 0
     store: bool = True
     save_decode_cache: bool = True
     stores_decode_kv: Callable[[], bool] | None = None  # None: all decode KV is stored.

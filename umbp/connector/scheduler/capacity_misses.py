@@ -3,7 +3,7 @@
 
 Each request that ends leaves *samples*, a few of its block hashes, in a ``History``, and a later
 prompt looks for them. A sample is a *checkpoint* if a hit could end there. So the count covers
-every tier, and also KV that umbp has not stored for lack of room. It decides nothing.
+every tier, and also KV that umbp has not stored for lack of room.
 """
 
 import bisect

@@ -15,17 +15,12 @@ from umbp.connector.kv.groups import BoolArray, GroupRules
 from umbp.connector.kv.hits import Hit
 from umbp.connector.metadata import DiskSpeed
 from umbp.connector.scheduler.facts import missing_blocks
-from umbp.connector.scheduler.rates import PrefillTimes
-from umbp.connector.scheduler.records import StepRecord
+from umbp.connector.scheduler.prefill_watch import PrefillWatch
 from umbp.connector.scheduler.views import Batch
 from umbp.fsm import Core, RequestContext
 from umbp.fsm.disk_reads import DiskReads, Reach, Room, is_slow
-from umbp.fsm.steps import PlannedStep
 
 logger = logging.getLogger(__name__)
-
-_DECODE_TOKENS: Final = 16
-"""The most tokens of a request in a step that count as decoding, with a drafter's tokens."""
 
 _QUICK_SHARE: Final = 0.75
 """The share of a prompt's prefill time within which a read from disk counts as quick. Host memory
@@ -62,6 +57,7 @@ class DiskHits:
 
     _core: Core
     _rules: GroupRules
+    _prefill: PrefillWatch
     _batch: Batch
     _block_count: int
     _restores_all: bool
@@ -69,33 +65,9 @@ class DiskHits:
 
     def __attrs_post_init__(self) -> None:
         self.reads = DiskReads(self._core)
-        self._prefill = PrefillTimes()
         self._block_s: dict[int, Mapping[int, float]] = {}  # By rank, then by group.
-        # Steps with prompts, each with the mean position of its tokens, until they are received.
-        self._timed: deque[tuple[PlannedStep[StepRecord], float]] = deque()
         self._lengths: deque[int] = deque(maxlen=_RECENT_REQUESTS)
         self._has_warned = False
-
-    def planned(self, step: PlannedStep[StepRecord]) -> None:
-        """Learns prefill times from finished steps, and times this step if it mostly prefills."""
-        self._time_steps()
-        output = step.source.output
-        counts = output.num_scheduled_tokens
-        if max(counts.values(), default=0) <= _DECODE_TOKENS:
-            return
-        tokens = positions = 0.0
-        for request_id, count in counts.items():
-            if count > _DECODE_TOKENS and (context := self._core.requests.get(request_id)):
-                tokens += count
-                positions += count * (context.source.num_computed_tokens + count / 2)
-        if 2 * tokens >= output.total_num_scheduled_tokens:
-            self._timed.append((step, positions / tokens))
-
-    def _time_steps(self) -> None:
-        while self._timed and self._timed[0][0].number < self._core.steps.oldest:
-            step, position = self._timed.popleft()
-            if step.seconds:  # A lost step has none.
-                self._prefill.note(step.tokens, position, step.seconds)
 
     def note_speed(self, speed: DiskSpeed) -> None:
         if speed.block_s and speed.block_s != self._block_s.get(speed.rank):
@@ -122,7 +94,7 @@ class DiskHits:
 
         Warns once of a slow disk. With ``restores_all``, always returns ``whole``.
         """
-        self._time_steps()
+        self._prefill.time_steps()
         begin = found.begin_tokens
         if not (self._block_s and self._prefill.is_known) or whole.end_tokens <= begin:
             return whole

@@ -25,6 +25,7 @@ from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.gpu_blocks import GpuReuse
 from umbp.connector.scheduler.hit_finder import HitFinder
 from umbp.connector.scheduler.lazy import LazyStores
+from umbp.connector.scheduler.lost_prefixes import LostPrefixes
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.views import BlockPool, Request
 from umbp.connector.vllm_compat.scheduler import Scheduler
@@ -52,6 +53,7 @@ class TokenMatcher:
     _adapters: AdapterHashes | None
     _scheduler: Scheduler
     _reuse: GpuReuse | None
+    _lost: LostPrefixes | None
 
     def __attrs_post_init__(self) -> None:
         self._sees_batch = bool(self._scheduler.batch.seq_slots)
@@ -67,6 +69,8 @@ class TokenMatcher:
             Fact.BLOCKS_IN_USE: self._blocks_in_use,
             Fact.UNSTORED: self._unstored,
         }
+        if self._lost is not None:
+            gatherers[Fact.LOSS] = self._lost.find
         if self._reuse is not None:
             gatherers[Fact.GPU_BLOCKS] = self._gpu_blocks
         if self._overlap is not None:
@@ -81,18 +85,19 @@ class TokenMatcher:
         ``local_tokens`` is the request's hit in vLLM's own cache.
         """
         driver, lazy, queue = self._driver, self._lazy, self.queue
-        free = self._pool.get_num_free_blocks()
+        free, now_s = self._pool.get_num_free_blocks(), driver.clock()
         has_unstored = lazy is not None and lazy.has_deferred
         may_differ = self._reuse is not None and self._reuse.concerns(context)
         if not (has_unstored or may_differ or self._finder.is_outdated(context)):
-            tokens = queue.standing_offer(context, local_tokens, free, driver.clock())
+            tokens = queue.standing_offer(context, local_tokens, free, now_s)
             if tokens is not None:
                 return self._offer(request, tokens, self._load_async) if tokens else (0, False)
         asked = AdmissionAsked(request.request_id, local_tokens, free)
         asked.is_synchronous = not self._load_async
-        inquiry = Inquiry(context, request, asked, local_tokens)
+        inquiry = Inquiry(context, request, asked, local_tokens, now_s)
         queue.gather(inquiry, self._gatherers, has_unstored=has_unstored)
         verdict = driver.ask(asked)
+        queue.way.note(context, asked)
         if isinstance(verdict, Load):
             return self._offer(request, verdict.tokens, verdict.mode is LoadMode.BETWEEN_STEPS)
         if not isinstance(verdict, Delay):

@@ -85,6 +85,8 @@ class RetentionLink:
             retention.drained(request)
         elif phase is _ENDED or phase is Phase.ABORTED:
             retention.ended(request, has_blocks=phase is _ENDED)
+        elif phase is Phase.SET_ASIDE:
+            retention.set_aside(request)
         else:
             retention.outdated(request)
 

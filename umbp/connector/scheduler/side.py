@@ -36,10 +36,12 @@ from umbp.connector.scheduler.hit_finder import HitFinder
 from umbp.connector.scheduler.invalidation import Invalidation
 from umbp.connector.scheduler.lazy import LazyCounters, open_lazy_stores
 from umbp.connector.scheduler.lookups import OpenLookups
+from umbp.connector.scheduler.lost_prefixes import LostPrefixes
 from umbp.connector.scheduler.matched_tokens import TokenMatcher
 from umbp.connector.scheduler.miss_explainer import MissExplainer
 from umbp.connector.scheduler.outcomes import Outcomes
 from umbp.connector.scheduler.overlap import OverlapPlanner
+from umbp.connector.scheduler.prefill_watch import PrefillWatch
 from umbp.connector.scheduler.refresh_timing import RefreshTiming
 from umbp.connector.scheduler.request_limits import warn_of_unreadable
 from umbp.connector.scheduler.resets import Resets
@@ -114,6 +116,7 @@ class SchedulerSide:
         self._bytes = {"bytes_loaded": 0, "bytes_stored": 0}
         self._dry_watch = DryWatch()
         self._ignored_hints = IgnoredHints()
+        self._prefill = PrefillWatch(self.core)
         if self.adapters is not None:
             self.adapters.steps = self.core.steps
         self._scheduler: Scheduler = ForeignScheduler()
@@ -151,6 +154,7 @@ class SchedulerSide:
                 self._disk = DiskHits(
                     core=core,
                     rules=rules,
+                    prefill=self._prefill,
                     batch=scheduler.batch,
                     block_count=block_pool.num_gpu_blocks,
                     restores_all=self._disk_restore == "always",
@@ -235,6 +239,10 @@ class SchedulerSide:
         self._finder = HitFinder(
             self._driver, rules, lookups, self._options, reads, self._explainer, why_off
         )
+        lost, share = None, self._options.lost_prefix_wait_percent / 100
+        # Another connector may have what umbp has lost.
+        if share and scheduler.sees_queue and not scheduler.batch.has_other_connector:
+            lost = LostPrefixes(self._driver, self._capacity_misses, self._prefill, reads, share)
         self._matcher = TokenMatcher(
             driver=self._driver,
             rules=rules,
@@ -246,6 +254,7 @@ class SchedulerSide:
             adapters=self.adapters,
             scheduler=scheduler,
             reuse=self._reuse,
+            lost=lost,
         )
         self._planner = StorePlanner(core, rules, self._pins, self._lazy)
         self._stores = StepStores(
@@ -417,9 +426,7 @@ class SchedulerSide:
         starts = self._catch_up(output)
         self._stores.plan(output, starts, is_flushing=is_flushing)
         message, sent = self._message(output, starts, is_flushing=is_flushing)
-        step = self._outcomes.planned(output, message, sent, starts.admitted)
-        if self._disk is not None:
-            self._disk.planned(step)
+        self._prefill.planned(self._outcomes.planned(output, message, sent, starts.admitted))
         return message
 
     def _catch_up(self, output: Step) -> Starts:

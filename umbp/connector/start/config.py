@@ -86,6 +86,15 @@ class ConnectorOptions:
         "saves copies of blocks that stay on the GPU. If vLLM reuses a block before umbp has "
         "stored it, the block is a miss.",
     )
+    lost_prefix_wait_percent: int = option(
+        150,
+        help="Under overload, a request whose prefix was evicted lets later requests pass, so that "
+        "these keep their hits. The default lets it wait about as long as it would without a pool. "
+        "Set 0 to keep vLLM's order for clients with short timeouts. Set 300 for batch work, which "
+        "raises the throughput and doubles the longest wait.",
+        unit="%",
+        minimum=0,
+    )
     timeout_ms: int = option(
         30_000,
         help="umbp gives up a store or a load that takes longer, and vLLM recomputes the KV. The "

@@ -1,0 +1,45 @@
+# SPDX-License-Identifier: Apache-2.0
+"""For how long a request whose prefix is lost gives way. A token's prefill takes one second."""
+
+import pytest
+
+from umbp.fsm import RequestContext
+from umbp.fsm.giving_way import longest_wait_s
+
+
+def request(name, hit=0, lost=0, **fields):
+    return RequestContext(name, None, 0, 0, hit_end_tokens=hit, lost_tokens=lost, **fields)
+
+
+def lost(count, **fields):
+    return [request(f"lost {number}", lost=100, **fields) for number in range(count)]
+
+
+def wait_s(earlier, later=(), share=1.5, **fields):
+    own = request("own", **fields)
+    return longest_wait_s(
+        own, [*earlier, own, *later], share, lambda a, b: b - a, lambda one, _: one.request_id
+    )
+
+
+@pytest.mark.parametrize(("count", "seconds"), [(0, 0), (2, 0), (3, 400), (6, 1600), (30, 7500)])
+def test_the_wait_grows_with_the_losses_up_to_a_share_of_all_reuse(count, seconds):
+    hits = [request(f"hit {number}", hit=100) for number in range(20)]
+    assert wait_s(hits + lost(count)) == pytest.approx(seconds)
+
+
+def test_the_share_scales_the_limit():
+    assert wait_s(lost(30), share=3) == 2 * wait_s(lost(30)) == 9000
+
+
+def test_new_later_and_less_urgent_requests_do_not_count():
+    others = [request("new"), request("batch", hit=100, priority=1)]
+    assert wait_s(lost(10) + others, [request("later", hit=100)]) == 1500
+
+
+def test_equal_prefixes_count_once():
+    assert wait_s(4 * lost(10)) == 1500
+
+
+def test_a_system_prompt_on_the_gpu_does_not_count():
+    assert wait_s(lost(10, hit=8000), local_tokens=8000) == 1500

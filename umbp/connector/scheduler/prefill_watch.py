@@ -1,0 +1,45 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Times the engine's steps that mostly prefill."""
+
+from collections import deque
+from typing import Final
+
+from umbp.connector.scheduler.rates import PrefillTimes
+from umbp.connector.scheduler.records import StepRecord
+from umbp.fsm import Core
+from umbp.fsm.steps import PlannedStep
+
+_DECODE_TOKENS: Final = 16
+"""The most tokens of a request in a step that count as decoding, with a drafter's tokens."""
+
+
+class PrefillWatch(PrefillTimes):
+    """Learns prefill times from the engine's steps."""
+
+    def __init__(self, core: Core) -> None:
+        super().__init__()
+        self._core = core
+        # Steps with prompts, each with the mean position of its tokens, until they are received.
+        self._timed: deque[tuple[PlannedStep[StepRecord], float]] = deque()
+
+    def planned(self, step: PlannedStep[StepRecord]) -> None:
+        """Learns prefill times from finished steps, and times this step if it mostly prefills."""
+        self.time_steps()
+        output = step.source.output
+        counts = output.num_scheduled_tokens
+        if max(counts.values(), default=0) <= _DECODE_TOKENS:
+            return
+        tokens = positions = 0.0
+        for request_id, count in counts.items():
+            if count > _DECODE_TOKENS and (context := self._core.requests.get(request_id)):
+                tokens += count
+                positions += count * (context.source.num_computed_tokens + count / 2)
+        if 2 * tokens >= output.total_num_scheduled_tokens:
+            self._timed.append((step, positions / tokens))
+
+    def time_steps(self) -> None:
+        """Learns from the steps that have finished."""
+        while self._timed and self._timed[0][0].number < self._core.steps.oldest:
+            step, position = self._timed.popleft()
+            if step.seconds:  # A lost step has none.
+                self.note(step.tokens, position, step.seconds)
