@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Times umbp in the scheduler and the forward thread, compared with vLLM's own connectors.
 
-python benchmarks/control_plane.py [--quick | --full | --queue | --hosts | --turn] [--json FILE]
+python benchmarks/control_plane.py [--quick | --full | --queue | --lost | --hosts | --turn]
 
 vLLM's real scheduler calls each connector, but no model runs. Times are processor time of the
 calling thread. Each ratio divides times of the same round. The exit status is 1 if a ratio exceeds
@@ -25,6 +25,7 @@ from benchmarks.control_plane import cases, turns
 from benchmarks.control_plane.engine import Shape
 from benchmarks.control_plane.hosts import RANKS, measure_lookups
 from benchmarks.control_plane.long_queue import measure_steps
+from benchmarks.control_plane.lost_queue import measure_lost
 from benchmarks.control_plane.ours import Umbp, UmbpInProcess, UmbpOnSockets
 from benchmarks.control_plane.peers import PEERS, InTree, Offloading, SimpleCpu, usable
 from benchmarks.control_plane.report import Judged, bars, ratio, table
@@ -68,6 +69,7 @@ class Plan:
         queue_length: Requests that wait for room in the full engine.
         queue_rounds: Its rounds. Most of a step is vLLM's own time, so the ratio needs many.
         turn_rounds: Turns of a chat.
+        lost: Requests that wait with a lost prefix, and the tokens of their system prompt.
     """
 
     short: int
@@ -79,6 +81,7 @@ class Plan:
     queue_length: int = 2000
     queue_rounds: int = 60
     turn_rounds: int = 60
+    lost: tuple[int, int] = 1000, 8192
 
 
 QUICK = Plan(
@@ -91,6 +94,7 @@ QUICK = Plan(
     queue_length=20,
     queue_rounds=2,
     turn_rounds=2,
+    lost=(20, 256),
 )
 USUAL = Plan(
     SHORT,
@@ -122,6 +126,7 @@ class Results:
         hosts: Samples of the wait for a lookup, with ranks on one host and on two.
         waiting_hits: Samples of planning a step while a long conversation waits for room.
         turns: ``turns[connector]`` has samples of the steps of a chat's turn.
+        lost: ``lost[connector]`` has samples of planning a step while lost prefixes wait.
     """
 
     requests: Mapping[tuple[int, int, int], Mapping[str, cases.Samples]]
@@ -133,6 +138,7 @@ class Results:
     hosts: cases.Samples = attrs.field(factory=dict)
     waiting_hits: cases.Samples = attrs.field(factory=dict)
     turns: Mapping[str, cases.Samples] = attrs.field(factory=dict)
+    lost: cases.Samples = attrs.field(factory=dict)
 
 
 def measure(plan: Plan) -> Results:
@@ -163,7 +169,13 @@ def measure(plan: Plan) -> Results:
     queue, hosts = _measure_queue(plan), _measure_hosts(plan)
     _note("a conversation with windows or state that waits for room")
     hits = measure_waiting_hits(plan.short, plan.decode_rounds)
-    return Results(requests, decode, waiting, store, skipped, queue, hosts, hits, _turns(plan))
+    last = _turns(plan), _measure_lost(plan)
+    return Results(requests, decode, waiting, store, skipped, queue, hosts, hits, *last)
+
+
+def _measure_lost(plan: Plan) -> cases.Samples:
+    _note(f"{plan.lost[0]:,} requests that wait with lost prefixes")
+    return measure_lost(*plan.lost, plan.rounds)
 
 
 def _turns(plan: Plan) -> Mapping[str, cases.Samples]:
@@ -307,8 +319,8 @@ def report(results: Results, plan: Plan) -> list[str]:
         cases.medians(results.waiting_hits),
         "µs",
     )
-    lines += _report_queue(results.queue, plan) + _report_hosts(results.hosts)
-    return lines + _report_turns(results.turns)
+    lines += _report_queue(results.queue, plan) + _report_lost(results.lost, plan)
+    return lines + _report_hosts(results.hosts) + _report_turns(results.turns)
 
 
 def _table_of(title: str, medians: Mapping[str, Mapping[str, float]]) -> list[str]:
@@ -333,6 +345,12 @@ def _report_queue(queue: cases.Samples, plan: Plan) -> list[str]:
     return bars(title, cases.medians(queue), "µs")
 
 
+def _report_lost(lost: cases.Samples, plan: Plan) -> list[str]:
+    waiting, system = plan.lost
+    title = f"\nplanning a step, {waiting:,} lost prefixes after {system:,} shared tokens"
+    return bars(title, cases.medians(lost), "µs")
+
+
 def _note(text: str) -> None:
     print(f"measuring {text}", file=sys.stderr, flush=True)
 
@@ -354,6 +372,7 @@ def _written(results: Results, judged: Sequence[Judged], plan: Plan) -> dict[str
         "waiting": results.waiting,
         "store": results.store,
         "queue": results.queue,
+        "lost": results.lost,
         "hosts": results.hosts,
         "waiting_hits": results.waiting_hits,
         "turns": results.turns,
@@ -367,6 +386,7 @@ def main() -> int:
     how_much.add_argument("--quick", action="store_true", help="a few seconds; judges nothing")
     how_much.add_argument("--full", action="store_true", help="every size and layout")
     how_much.add_argument("--queue", action="store_true", help="only the long queue")
+    how_much.add_argument("--lost", action="store_true", help="only the queue of lost prefixes")
     how_much.add_argument("--hosts", action="store_true", help="only lookups on two hosts")
     how_much.add_argument("--turn", action="store_true", help="only the turns of chats")
     parser.add_argument("--check", action="store_true", help="as without; for make bench")
@@ -377,6 +397,9 @@ def main() -> int:
         if options.queue:
             results = Results({}, {}, {}, {}, (), _measure_queue(plan))
             tables, judged = _report_queue(results.queue, plan), _judge_queue(results.queue, plan)
+        elif options.lost:
+            results = Results({}, {}, {}, {}, (), lost=_measure_lost(plan))
+            tables, judged = _report_lost(results.lost, plan), []
         elif options.hosts:
             results = Results({}, {}, {}, {}, (), hosts=_measure_hosts(plan))
             tables, judged = _report_hosts(results.hosts), []

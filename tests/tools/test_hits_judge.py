@@ -55,7 +55,7 @@ def test_the_draws_have_each_flag_family_backend_and_kind_of_client(setups):
     assert {one.family for one in setups} == set(FAMILIES)
     assert {one.backend for one in setups} == set(BACKENDS)
     urgent = [one for one in setups if one.urgent_count < len(one.classes)]
-    assert {one.priorities for one in urgent} == {"classes", "spread", "deadlines"}
+    assert {one.priorities for one in urgent} == {"classes", "spread", "deadlines", "rare"}
     classes = [one for setup in setups for one in setup.classes]
     assert min(one.load for one in classes) < 0.5 < 20 < max(one.load for one in classes)
     assert len({(one.waits_for_end, one.retries) for one in classes}) == 4
@@ -117,6 +117,17 @@ def test_only_turns_and_the_prefill_of_those_served_first_count(setups, flags, o
     two = next(one for one in setups if len(one.classes) == 2)
     gap = Gap.of(attrs.evolve(two, flags=flags), "simple", [ours], [figures((10, 100), (10, 500))])
     assert gap.is_behind == is_behind
+
+
+@pytest.mark.parametrize(
+    ("rival", "p90_s", "is_behind"),
+    [("none", 2.5, False), ("none", 2.7, True), ("simple", 9, False)],
+)
+def test_no_class_may_wait_much_longer_than_with_vllm_alone(setups, rival, p90_s, is_behind):
+    theirs = figures((10, 100), (10, 500))
+    first, second = theirs.classes
+    ours = Figures(theirs.seconds, (first, attrs.evolve(second, ttft_p90_s=p90_s)))
+    assert Gap.of(setups[0], rival, [ours], [theirs]).is_behind == is_behind
 
 
 @pytest.mark.parametrize(("later_turns", "is_lost"), [(100, False), (80, True), (None, True)])

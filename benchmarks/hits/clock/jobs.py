@@ -3,6 +3,7 @@
 
 from collections import deque
 from collections.abc import Sequence
+from statistics import fmean
 
 import attrs
 import numpy as np
@@ -95,6 +96,7 @@ class Figures:
     """What a run has measured after its warm-up. ``turns_a_minute`` counts for each engine."""
 
     turns_a_minute: float
+    ttft_mean_s: float
     ttft_p50_s: float
     ttft_p90_s: float
     ttft_max_s: float
@@ -108,4 +110,5 @@ class Figures:
         waits = [first_s - arrived_s for first_s, arrived_s in firsts if first_s > begin_s]
         p50, p90, longest = map(float, np.percentile(waits or [0.0], [50, 90, 100]))
         share = sum(one.computed for one in done) / max(1, sum(one.turn.tokens for one in done))
-        return cls(60 * len(done) / (end_s - begin_s) / engines, p50, p90, longest, share)
+        turns = 60 * len(done) / (end_s - begin_s) / engines
+        return cls(turns, fmean(waits or [0.0]), p50, p90, longest, share)

@@ -53,7 +53,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--clock", action="store_true", required=True)
     add("--family", choices=TIMES, default=_DENSE)
     add("--engines", type=int, default=1)
-    add("--agents", nargs="+", type=int, default=(16, 24, 32, 48), help="for each engine")
+    add("--agents", nargs="+", type=int, default=(16, 24, 32, 48, 96), help="for each engine")
     add("--seeds", nargs="+", type=int, default=(1, 2, 3), help="each chooses the conversations")
     add(
         "--connectors",

@@ -18,7 +18,7 @@ from umbp.errors import ConfigError
 LEAST_RATIO: Final = 0.97
 """umbp loses if it serves fewer than this many times the turns of a peer with its defaults."""
 
-_ROW: Final = "{:>6}  {:<46}{:>6}{:>10}{:>8}{:>8}{:>9}{:>10}  {}"
+_ROW: Final = "{:>6}  {:<46}{:>6}{:>10}{:>8}{:>8}{:>8}{:>9}{:>10}  {}"
 
 
 class Key(NamedTuple):
@@ -94,13 +94,13 @@ def print_table(results: Iterable[Result]) -> None:
             print(
                 f"\n{load.family}, {load.engines} x {load.gpu_tokens:,} tokens, pool {load.pool:g}x"
             )
-            heads = "agents", "connector", "seeds", "turns/min", "p50 s", "p90 s", "longest"
-            print(_ROW.format(*heads, "computed", "turns by seed"))
+            heads = "agents", "connector", "seeds", "turns/min", "mean s", "p50 s", "p90 s"
+            print(_ROW.format(*heads, "longest", "computed", "turns by seed"))
         for contender, runs in rows.items():
-            turns, p50, p90, longest, share = zip(
+            turns, *waits, longest, share = zip(
                 *(attrs.astuple(one.figures) for one in runs), strict=True
             )
-            numbers = (f"{one:.1f}" for one in (*map(fmean, (turns, p50, p90)), max(longest)))
+            numbers = (f"{one:.1f}" for one in (*map(fmean, (turns, *waits)), max(longest)))
             ends = f"{fmean(share):.1%}", " ".join(f"{one:.1f}" for one in turns)
             print(_ROW.format(load.agents, str(contender), len(runs), *numbers, *ends))
 

@@ -175,17 +175,18 @@ def _sum_up(findings: Sequence[Finding], rivals: Sequence[str]) -> None:
     )
     for rival in rivals:
         if gaps := [gap for one in findings for gap in one.gaps if gap.rival == rival]:
-            ratios = [1 / one.turns for one in gaps], [one.prefill for one in gaps]
-            turns, prefill = (
+            ratios = zip(*((1 / one.turns, one.prefill, one.wait) for one in gaps), strict=True)
+            turns, prefill, wait = (
                 " ".join(f"{one:.2f}" for one in np.percentile(some, [5, 50, 95]))
                 for some in ratios
             )
-            print(f"  {rival:<20}{len(gaps):>4} draws   turns {turns}   urgent prefill {prefill}")
+            head = f"  {rival:<20}{len(gaps):>4} draws"
+            print(f"{head}   turns {turns}   urgent prefill {prefill}   p90 TTFT {wait}")
     lost = [one for one in findings if one.is_lost]
     repeated = sum(bool(one.repeated) for one in findings)
     print(f"umbp loses {len(lost)} of {len(findings)} draws; {repeated} were repeated")
     for one in lost:
-        worst = max(one.repeated, key=lambda gap: max(gap.turns, gap.prefill), default=None)
+        worst = max(one.repeated, key=lambda gap: gap.is_behind, default=None)
         print(f"LOST draw {one.setup.number}: {one.error or worst}")
 
 

@@ -38,6 +38,8 @@ _READ_AHEAD: Final = 2000
 """The conversations in this many requests of a stream are handed out together."""
 _SAMPLE: Final = 300
 """The sizes of GPU and pool follow from this many requests of each class."""
+_RARE_ODDS: Final = 0.6
+"""The share of the draws without a flag for the order that get a rare urgent class."""
 _CONTEXTS_MIN: Final = 4
 """A GPU holds at least this many requests of the mean length."""
 
@@ -128,8 +130,8 @@ class Setup:
         contexts: How many requests of ``typical_tokens`` each engine's GPU holds.
         pool: Each engine's share of the pool, in times the GPU's KV cache.
         priorities: ``classes``: one for each class. ``spread``: random ones within each class's
-            range. ``deadlines``: the time of arrival plus a slack. Without the policy ``priority``,
-            vLLM ignores them.
+            range. ``deadlines``: the time of arrival plus a slack. ``rare``: only the first class
+            is urgent. Without the policy ``priority``, vLLM ignores them.
         classes: The most urgent comes first.
     """
 
@@ -209,6 +211,19 @@ def _draw_class(name: str, load: float, *, is_first_to_begin: bool) -> ClientCla
     return clients
 
 
+def _with_rare_class(setup: Setup) -> Setup:
+    """Sometimes adds a monitor or a few interactive users, who go before all other clients."""
+    dice = Dice(f"rare class {setup.number}")
+    if (
+        setup.flags.keys() & {"policy", "cache_aware_admission_window"}
+        or dice.random() >= _RARE_ODDS
+    ):
+        return setup
+    rare = ClientClass(f"{setup.number}.rare", dice.randint(1, 3), 32, 1, dice.between(0.005, 0.03))
+    flags = {**setup.flags, "policy": "priority"}
+    return attrs.evolve(setup, flags=flags, priorities="rare", classes=(rare, *setup.classes))
+
+
 def draw_setup(number: int) -> Setup:
     """Returns the set-up of a draw. Its pool is around the size that its traffic needs."""
     dice = Dice(f"set-up {number}")
@@ -231,4 +246,4 @@ def draw_setup(number: int) -> Setup:
     contexts = max(_CONTEXTS_MIN, round(dice.between(0.2, 1.6) * needed / (1 + pool)))
     priorities = dice.choice(["classes", "classes", "spread", "deadlines"])
     sizes = engines, contexts, round(typical), pool
-    return Setup(number, family, backend, *sizes, flags, priorities, classes)
+    return _with_rare_class(Setup(number, family, backend, *sizes, flags, priorities, classes))

@@ -3,6 +3,7 @@
 
 import json
 import math
+import operator
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import attrs
 
+from benchmarks.hits.clock.cases import ALONE
 from benchmarks.hits.judge.setups import Setup
 from benchmarks.hits.result_files import locked
 from umbp.errors import ConfigError
@@ -19,6 +21,10 @@ OURS_WITH_DISK: Final = "umbp+disk"
 BEHIND: Final = 1.2
 """umbp is behind if a rival serves this many times its turns, or if it has this many times the
 rival's prefill in the most urgent class."""
+LATE: Final = 1.3
+"""umbp is also behind if a class's p90 TTFT is this many times that with vLLM alone."""
+_NOTICED_S: Final = 1.0
+"""A shorter p90 TTFT counts as this long, because a load may take longer than a tiny prefill."""
 
 _ROW: Final = "  {:<20}{:>10}{:>7}{:>7}{:>9}{:>10}{:>9}{:>9}"
 
@@ -113,16 +119,24 @@ def _shares(runs: Sequence[Figures], class_count: int) -> tuple[float, float]:
     return new / prompt, (sum(one.prefill_tokens for one in classes) - new) / prompt
 
 
+def _p90s(runs: Sequence[Figures]) -> Iterator[float]:
+    """Yields the sum of each class's p90 TTFT."""
+    for same in zip(*(run.classes for run in runs), strict=True):
+        yield sum(max(_NOTICED_S, one.ttft_p90_s) for one in same)
+
+
 class Gap(NamedTuple):
     """How far umbp is behind a rival. Below 1, it is ahead.
 
     A faster contender gets further in a stream, so two never serve the same requests. Turns
-    therefore count by their work, and both get the same share of new tokens.
+    therefore count by their work, and both get the same share of new tokens. ``wait`` is the
+    highest ratio of a class's p90 TTFT.
     """
 
     rival: str
     turns: float
     prefill: float
+    wait: float
 
     @classmethod
     def of(
@@ -134,17 +148,19 @@ class Gap(NamedTuple):
         shares = [new + _shares(one, setup.urgent_count)[1] for one in (ours, theirs)]
         # A class that one of them has not served says nothing about prefill.
         prefill = 1.0 if any(map(math.isnan, shares)) else shares[0] / shares[1]
-        return cls(rival, other / mine if mine else math.inf if other else 1.0, prefill)
+        wait = max(map(operator.truediv, _p90s(ours), _p90s(theirs)))
+        return cls(rival, other / mine if mine else math.inf if other else 1.0, prefill, wait)
 
     @property
     def is_behind(self) -> bool:
-        """Whether it is behind by a fifth."""
-        return max(self.turns, self.prefill) >= BEHIND
+        """Whether it is behind by a fifth, or lets a class wait much longer than vLLM alone."""
+        is_late = self.rival == ALONE and self.wait >= LATE
+        return is_late or max(self.turns, self.prefill) >= BEHIND
 
     def __str__(self) -> str:
         return (
             f"{self.rival} serves {self.turns:.2f} times umbp's turns, and umbp has "
-            f"{self.prefill:.2f} times its urgent prefill"
+            f"{self.prefill:.2f} times its urgent prefill and {self.wait:.2f} times its p90 TTFT"
         )
 
 
