@@ -20,7 +20,7 @@ BACKENDS: Final = ("memory", "shared", "embedded", "standalone", "distributed")
 _WITHOUT_MORI: Final = {"memory", "shared"}
 _FIRST: Final = (
     *("backend", "master_address", "trust_network", "total_capacity_bytes", "capacity_bytes"),
-    *("address", "disk_path", "disk_capacity_bytes"),
+    *("address", "disk_path", "disk_capacity_bytes", "lost_prefix_wait_percent"),
 )
 """Most users need only these, so they lead their tables."""
 _LAST: Final = (
