@@ -20,6 +20,7 @@ OVERLOAD: Final = "tests/cases/test_overload.py"
 QUEUE_ORDER: Final = "tests/cases/test_queue_order.py"
 HOLD_ORDER: Final = "tests/cases/test_hold_order.py"
 HOLD_QUEUE: Final = "tests/unit/retention/test_hold_queue.py"
+LOST: Final = "tests/cases/test_lost_prefix.py"
 FILLS: Final = "tests/unit/connector/test_load_fills.py"
 GPU_BLOCKS: Final = "tests/cases/test_gpu_blocks.py"
 UNFILLED: Final = "tests/cases/test_unfilled_blocks.py"
@@ -149,6 +150,42 @@ MUTANTS: Final = (
         "if least > free or",
         "if loaded > free or",
         (f"{LAZY}::test_a_load_that_just_fits_waits_for_the_blocks_that_it_overwrites",),
+    ),
+    Mutant(
+        "lost prefix: the wait has no deadline",
+        "self.until_s.get(request, -math.inf) > now_s",
+        "request in self.until_s",
+        (LOST,),
+    ),
+    Mutant(
+        "lost prefix: a less urgent request passes",
+        "facts.is_behind = request.priority > self._priority",
+        "pass",
+        (LOST,),
+    ),
+    Mutant(
+        "lost prefix: it gives way to nobody",
+        "self._has_takers = self._is_taken",
+        "pass",
+        (LOST,),
+    ),
+    Mutant(
+        "lost prefix: a single loss is overload",
+        "_USUAL_LOSSES: Final = 2",
+        "_USUAL_LOSSES: Final = 0",
+        (LOST,),
+    ),
+    Mutant(
+        "lost prefix: each step searches the system prompt",
+        "self._searched_tokens += facts.local_tokens",
+        "pass",
+        (LOST,),
+    ),
+    Mutant(
+        "a monitor takes all holds",
+        "passed[: int(len(passed) * self._needed_share(passed, since))]",
+        "passed",
+        (f"{HOLD_ORDER}::test_a_monitor_leaves_a_queue_its_holds",),
     ),
     Mutant(
         "new requests take the blocks for which a running one waits",
@@ -877,8 +914,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a backlog never gets its holds back",
-        "self._ends - arrival.ends <= len(self._waiting)",
-        "True",
+        "since = self._ends - len(self._waiting)",
+        "since = 0",
         (HOLD_QUEUE,),
     ),
     Mutant(
@@ -4249,7 +4286,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "explain: a failed load reads as a hit",
-        "rows[index] = row",
+        "last.hit_end_tokens, last.why, last.cause = row.hit_end_tokens, row.why, row.cause",
         "pass",
         ("tests/cases/test_explained_misses.py",),
     ),

@@ -55,7 +55,8 @@ def test_the_draws_have_each_flag_family_backend_and_kind_of_client(setups):
     assert {one.family for one in setups} == set(FAMILIES)
     assert {one.backend for one in setups} == set(BACKENDS)
     urgent = [one for one in setups if one.urgent_count < len(one.classes)]
-    assert {one.priorities for one in urgent} == {"classes", "spread", "deadlines", "rare"}
+    assert {one.priorities for one in urgent} == {"classes", "spread", "deadlines"}
+    assert any(one.classes[0].load < 0.05 for one in urgent)
     classes = [one for setup in setups for one in setup.classes]
     assert min(one.load for one in classes) < 0.5 < 20 < max(one.load for one in classes)
     assert len({(one.waits_for_end, one.retries) for one in classes}) == 4

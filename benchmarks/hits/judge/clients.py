@@ -113,8 +113,6 @@ class _Clients:
                 return int(_PRIORITY_RANGE * (self._at + share))
             case "deadlines":
                 return round(1000 * (self._run.now_s + share * _SLACK_S * math.pow(10, self._at)))
-            case "rare":
-                return min(self._at, 1)
         return self._at
 
 

@@ -38,8 +38,11 @@ _READ_AHEAD: Final = 2000
 """The conversations in this many requests of a stream are handed out together."""
 _SAMPLE: Final = 300
 """The sizes of GPU and pool follow from this many requests of each class."""
-_RARE_ODDS: Final = 0.6
-"""The share of the draws without a flag for the order that get a rare urgent class."""
+_RARE_ODDS: Final = 0.3
+"""The share of the draws without a flag for the order that have agents and a rare urgent class."""
+_PRIORITIES: Final = "classes", "classes", "spread", "deadlines"
+_ORDERS: Final = "policy", "cache_aware_admission_window"
+_AGENTS: Final = {"kind": "waves", "turns": 30, "go_on": 1, "samples": 1}
 _CONTEXTS_MIN: Final = 4
 """A GPU holds at least this many requests of the mean length."""
 
@@ -130,8 +133,8 @@ class Setup:
         contexts: How many requests of ``typical_tokens`` each engine's GPU holds.
         pool: Each engine's share of the pool, in times the GPU's KV cache.
         priorities: ``classes``: one for each class. ``spread``: random ones within each class's
-            range. ``deadlines``: the time of arrival plus a slack. ``rare``: only the first class
-            is urgent. Without the policy ``priority``, vLLM ignores them.
+            range. ``deadlines``: the time of arrival plus a slack. Without the policy ``priority``,
+            vLLM ignores them.
         classes: The most urgent comes first.
     """
 
@@ -211,17 +214,12 @@ def _draw_class(name: str, load: float, *, is_first_to_begin: bool) -> ClientCla
     return clients
 
 
-def _with_rare_class(setup: Setup) -> Setup:
-    """Sometimes adds a monitor or a few interactive users, who go before all other clients."""
-    dice = Dice(f"rare class {setup.number}")
-    if (
-        setup.flags.keys() & {"policy", "cache_aware_admission_window"}
-        or dice.random() >= _RARE_ODDS
-    ):
-        return setup
-    rare = ClientClass(f"{setup.number}.rare", dice.randint(1, 3), 32, 1, dice.between(0.005, 0.03))
-    flags = {**setup.flags, "policy": "priority"}
-    return attrs.evolve(setup, flags=flags, priorities="rare", classes=(rare, *setup.classes))
+def _draw_agents(number: int, dice: Dice) -> tuple[ClientClass, ClientClass]:
+    """Returns a monitor or a few interactive users, and a queue of long conversations."""
+    rare = ClientClass(f"{number}.rare", dice.randint(1, 3), 32, 1, dice.between(0.005, 0.03))
+    count, load = dice.randint(20, 50), dice.between(5, 30)
+    drawn = (ClientClass(f"{number}.agents {at}", count, 256, 4, load) for at in itertools.count())
+    return rare, next(one for one in drawn if _AGENTS.items() <= one.stream(0).shape.items())
 
 
 def draw_setup(number: int) -> Setup:
@@ -239,11 +237,16 @@ def draw_setup(number: int) -> Setup:
         _draw_class(f"{number}.{at}", load, is_first_to_begin=at == len(loads) - 1)
         for at, load in enumerate(loads)
     )
+    own = Dice(f"rare class {number}")
+    has_rare = own.random() < _RARE_ODDS and flags.keys().isdisjoint(_ORDERS)
+    if has_rare:
+        classes, flags["policy"] = _draw_agents(number, own), "priority"
     samples = [one.sample for one in classes]
     typical = fmean(length(one.prompt) + len(one.answer) for some in samples for one in some)
     needed = sum(map(working_set, samples)) / typical / engines
     pool = round(dice.between(1, 8), 1)
-    contexts = max(_CONTEXTS_MIN, round(dice.between(0.2, 1.6) * needed / (1 + pool)))
-    priorities = dice.choice(["classes", "classes", "spread", "deadlines"])
+    share = dice.between(0.6, 1) if has_rare else dice.between(0.2, 1.6)
+    contexts = max(_CONTEXTS_MIN, round(share * needed / (1 + pool)))
+    priorities = dice.choice(["classes"] if has_rare else _PRIORITIES)
     sizes = engines, contexts, round(typical), pool
-    return _with_rare_class(Setup(number, family, backend, *sizes, flags, priorities, classes))
+    return Setup(number, family, backend, *sizes, flags, priorities, classes)
