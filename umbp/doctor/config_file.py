@@ -224,7 +224,9 @@ def _count_values(root: object) -> None:
     """Aliases let a small file stand for any number of values."""
     nodes = [root]
     for node in nodes:
-        if isinstance(node, yaml.CollectionNode | tuple):
-            nodes += getattr(node, "value", node)
+        if isinstance(node, yaml.CollectionNode):
+            nodes += node.value
+        elif isinstance(node, tuple):
+            nodes += node
         if len(nodes) > _YAML_VALUES_MAX:
             raise ValueError(f"it has more than {_YAML_VALUES_MAX:,} values; use fewer aliases")

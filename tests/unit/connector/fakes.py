@@ -68,6 +68,7 @@ class FakeRequest:
     cache_salt: str | None = None
     mm_features: Sequence[Any] = ()
     prompt_embeds: Any = None
+    prompt_token_ids: list[int] | None = None
     shared_prefix_boundary: int = 0
     num_preemptions: int = 0
     status: Any = attrs.field(factory=lambda: types.SimpleNamespace(name="WAITING"))

@@ -19,6 +19,7 @@ NO_PATCHES = {
     "ranged_scratch_size standalone_process",
     "stored/inventory.py": "width",
     "check/report.py": "width",
+    "sizing/records.py": "preferred",
     "sizing/run.py": "__context__",
     "connector/identity/tensor_use.py": "_getframe",
     "options.py": "maxother maxstring",
@@ -26,6 +27,7 @@ NO_PATCHES = {
     # umbp's logger, and plain data of vLLM's classes that umbp has made or copied for itself.
     "connector/identity/settings.py": "max_model_len",
     "connector/plugin.py": "filename propagate kv_transfer_config",
+    "connector/reporting/gpu_events.py": "token_ids",
     "connector/reporting/kv_events.py": "medium kv_cache_spec_kind kv_cache_spec_sliding_window",
     "connector/vllm_compat/embeddings.py": "__dict__",
     "connector/vllm_compat/ended.py": "__dict__",

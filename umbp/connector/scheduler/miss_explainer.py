@@ -116,7 +116,7 @@ class MissExplainer:
 
     def _compare(self, context: RequestContext, hit_tokens: int) -> SeenPrompt:
         request = context.source
-        tokens = getattr(request, "prompt_token_ids", None) or ()  # Embeddings have none.
+        tokens = request.prompt_token_ids or ()  # Embeddings have none.
         return self._recent.note(context.request_id, tokens, request.block_hashes, hit_tokens)
 
     def _follow_epoch(self, context: RequestContext) -> None:
