@@ -73,8 +73,12 @@ BAR_HEIGHT: Final = 0.26
 UNDER_LOAD: Final = {
     "umbp": ("umbp", COLOURS[OURS], "o-"),
     "umbp-embedded": ("umbp, with MORI's pool", "#7a3410", "D-"),
-    "lmcache-tuned": ("LMCache, tuned", "#9467bd", "^--"),
-    "store-lazy": (f"{NAMES['v1/umbp']}, lazy", "#2a9d6a", "v-."),
+    "lmcache": ("LMCache", "#9467bd", "^--"),
+    "simple-lazy+window+seqs=4+step=16384": (
+        f"{NAMES['SimpleCPUOffload']}, tuned",
+        "#2a9d6a",
+        "v-.",
+    ),
     "simple": (NAMES["SimpleCPUOffload"], COLOURS["SimpleCPUOffload"], "s-"),
     "none": ("vLLM alone", "#7d8594", "x:"),
 }
@@ -82,7 +86,7 @@ SHIFT_AGENTS: Final = 0.5
 """Each line is drawn this far to the right of the one before, so that their bars do not overlap."""
 LOAD_PANELS: Final = {
     "turns_a_minute": "Turns a minute\n(higher is better)",
-    "ttft_p90_s": "Seconds to the first token, 90th percentile\n(lower is better)",
+    "ttft_max_s": "Longest wait for the first token, in seconds\n(lower is better)",
 }
 
 
@@ -119,12 +123,14 @@ def new_figure(height: float) -> Figure:
 def draw_load(seeds: Mapping[str, Runs]) -> Figure:
     """Draws the mean and the range of the clock's seeds against the agents of one Llama engine."""
     agents = sorted(seeds["umbp"])
+    lines = {name: line for name, line in UNDER_LOAD.items() if name in seeds}
     figure = new_figure(4.3)
     panels = figure.subplots(1, len(LOAD_PANELS))
     for (field, title), axes in zip(LOAD_PANELS.items(), panels, strict=True):
-        for index, (name, (label, colour, style)) in enumerate(UNDER_LOAD.items()):
-            found = [[run[field] for run in seeds[name][one]] for one in agents]
-            shifted = [one + SHIFT_AGENTS * (index - (len(UNDER_LOAD) - 1) / 2) for one in agents]
+        for index, (name, (label, colour, style)) in enumerate(lines.items()):
+            counts = sorted(seeds[name])
+            found = [[run[field] for run in seeds[name][one]] for one in counts]
+            shifted = [one + SHIFT_AGENTS * (index - (len(lines) - 1) / 2) for one in counts]
             axes.vlines(shifted, list(map(min, found)), list(map(max, found)), colour, alpha=0.45)
             means = list(map(statistics.fmean, found))
             width = 2.5 if name == "umbp" else 1.5
