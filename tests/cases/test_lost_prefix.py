@@ -6,7 +6,6 @@ import random
 import pytest
 from scheduler_rig import BLOCK_TOKENS
 
-from umbp.connector.scheduler import lost_prefixes
 from umbp.fsm import Wait, giving_way
 
 LOST = [f"lost {number}" for number in range(8)]
@@ -19,7 +18,7 @@ def text(seed):
 @pytest.fixture
 def overloaded(monkeypatch):
     """Each lost prefix may be passed for an hour. ``test_giving_way`` has the real times."""
-    monkeypatch.setattr(lost_prefixes, "longest_wait_s", lambda *_: 3600.0)
+    monkeypatch.setattr(giving_way.GivingWay, "longest_wait_s", lambda *_: 3600.0)
 
 
 def busy(make_rig, **fields):
@@ -65,6 +64,12 @@ def test_only_many_lost_prefixes_at_a_time_are_set_aside(make_rig, count, set_as
     rig = busy(make_rig)
     turns(rig, *LOST[:count], "warm")
     assert rig.side.counters()["requests_set_aside"] == set_aside
+
+
+def test_a_small_batch_notices_overload_too(make_rig):
+    rig = busy(make_rig, requests=3)
+    turns(rig, *LOST, "warm")
+    assert rig.side.counters()["requests_set_aside"]
 
 
 @pytest.mark.usefixtures("overloaded")

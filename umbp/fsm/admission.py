@@ -31,7 +31,7 @@ _FOR_BLOCKS: Final = (Wait.RESERVED, Wait.STORE)
 def enqueue(core: "Core", request: RequestContext, event: events.RequestArrived) -> None:
     """Marks a request as new, and records its LoRA adapter and its priority."""
     request.is_new, request.adapter, request.priority = True, event.adapter, event.priority
-    core.queue.way.note_arrival()
+    core.queue.way.note_arrival(request)
     core.emit(NotePhase(request, _WAITING, event.tokens, event.priority))
 
 

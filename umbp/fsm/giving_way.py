@@ -28,7 +28,7 @@ _LOSS_WEIGHT: Final = 8 / 3
 prefixes. So waits lengthen each other only while such prefills take over a quarter of the time."""
 
 _USUAL_LOSSES: Final = 2
-"""So many lost prefixes at a time are no sign of overload: some conversations pause for long."""
+"""So many lost prefixes ahead of a request are no sign of overload. Some pauses are long."""
 
 _FOR_ROOM: Final = (Wait.ROOM, Wait.RESERVED)
 
@@ -38,6 +38,7 @@ class GivingWay:
 
     Attributes:
         until_s: The requests that are set aside, and the time until which each may be passed.
+        ended_losses: The lost tokens of all requests that have ended.
     """
 
     def __init__(self, hash_tokens: int) -> None:
@@ -45,6 +46,7 @@ class GivingWay:
         # The tokens that the engine has searched, less those that its steps since allow.
         self._searched_tokens = 0
         self.until_s: dict[RequestContext, float] = {}
+        self.ended_losses = 0
         # False once the engine has passed these requests in vain, until another one arrives.
         self._has_takers = True
         # The priority of those that have given way in this step.
@@ -54,9 +56,9 @@ class GivingWay:
         self._free_blocks = 0
         self._is_taken = False
 
-    def note_arrival(self) -> None:
+    def note_arrival(self, request: RequestContext) -> None:
         """Records that a request has arrived, which may be able to pass."""
-        self._has_takers = True
+        self._has_takers, request.earlier_losses = True, self.ended_losses
 
     def is_aside(self, request: RequestContext, now_s: float) -> bool:
         """Returns whether a request is set aside, and may still be passed."""
@@ -101,31 +103,33 @@ class GivingWay:
             self._has_takers = self._is_taken
             self._priority, self._is_taken = math.inf, False
 
+    def longest_wait_s(
+        self,
+        request: RequestContext,
+        requests: Iterable[RequestContext],
+        share: float,
+        prefill_s: Callable[[int, int], float],
+        name_prefix: Callable[[RequestContext, int], Hashable],
+    ) -> float:
+        """Returns for how long later requests may pass one whose prefix is lost. 0: not at all.
 
-def longest_wait_s(
-    request: RequestContext,
-    requests: Iterable[RequestContext],
-    share: float,
-    prefill_s: Callable[[int, int], float],
-    name_prefix: Callable[[RequestContext, int], Hashable],
-) -> float:
-    """Returns for how long later requests may pass one whose prefix is lost. 0: not at all.
-
-    That is at most a ``share`` of its wait without a pool: the time to prefill what the earlier
-    ones in ``requests`` reuse. New prompts do not count, because no order saves their prefill.
-    ``prefill_s`` gives the time between two positions, and ``name_prefix`` tells prefixes apart.
-    """
-    # A system prompt stays on the GPU, and equal prefixes are computed once.
-    begin = request.local_tokens
-    prefixes: dict[Hashable, tuple[int, int]] = {}
-    for one in itertools.takewhile(lambda one: one is not request, requests):
-        end = one.hit_end_tokens + one.lost_tokens
-        if end > begin and one.priority <= request.priority:
-            prefixes.setdefault(name_prefix(one, end), (end - begin, one.lost_tokens))
-    if not prefixes:
-        return 0.0
-    lengths, losses = zip(*prefixes.values(), strict=True)
-    # The mean length of the prefix that a token is in.
-    length = sum(one * one for one in lengths) // sum(lengths)
-    tokens = share * min(sum(lengths), _LOSS_WEIGHT * (sum(losses) - _USUAL_LOSSES * length))
-    return float(max(0, tokens) / length * prefill_s(begin, begin + length))
+        That is at most a ``share`` of its wait without a pool: the time to prefill what the earlier
+        ones in ``requests`` reuse. New prompts do not count, because no order saves their prefill.
+        ``prefill_s`` gives the time between two positions, and ``name_prefix`` names a prefix.
+        """
+        # A system prompt stays on the GPU, and equal prefixes are computed once.
+        begin = request.local_tokens
+        prefixes: dict[Hashable, tuple[int, int]] = {}
+        for one in itertools.takewhile(lambda one: one is not request, requests):
+            end = one.hit_end_tokens + one.lost_tokens
+            if end > begin and one.priority <= request.priority:
+                prefixes.setdefault(name_prefix(one, end), (end - begin, one.lost_tokens))
+        if not prefixes:
+            return 0.0
+        lengths, losses = zip(*prefixes.values(), strict=True)
+        # The mean length of the prefix that a token is in.
+        length = sum(one * one for one in lengths) // sum(lengths)
+        # A small batch holds few losses at a time, so those that it has waited behind count, too.
+        usual = max(0, _USUAL_LOSSES * length - (self.ended_losses - request.earlier_losses))
+        tokens = share * min(sum(lengths), _LOSS_WEIGHT * (sum(losses) - usual))
+        return float(max(0, tokens) / length * prefill_s(begin, begin + length))

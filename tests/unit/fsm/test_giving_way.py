@@ -4,7 +4,7 @@
 import pytest
 
 from umbp.fsm import RequestContext
-from umbp.fsm.giving_way import longest_wait_s
+from umbp.fsm.giving_way import GivingWay
 
 
 def request(name, hit=0, lost=0, **fields):
@@ -15,9 +15,12 @@ def lost(count, **fields):
     return [request(f"lost {number}", lost=100, **fields) for number in range(count)]
 
 
-def wait_s(earlier, later=(), share=1.5, **fields):
-    own = request("own", **fields)
-    return longest_wait_s(
+def wait_s(earlier, later=(), share=1.5, ended=0, **fields):
+    own, way = request("own", **fields), GivingWay(16)
+    way.ended_losses = 5000
+    way.note_arrival(own)
+    way.ended_losses += ended
+    return way.longest_wait_s(
         own, [*earlier, own, *later], share, lambda a, b: b - a, lambda one, _: one.request_id
     )
 
@@ -26,6 +29,11 @@ def wait_s(earlier, later=(), share=1.5, **fields):
 def test_the_wait_grows_with_the_losses_up_to_a_share_of_all_reuse(count, seconds):
     hits = [request(f"hit {number}", hit=100) for number in range(20)]
     assert wait_s(hits + lost(count)) == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize(("ended", "seconds"), [(0, 0), (100, 0), (200, 150), (900, 150)])
+def test_losses_that_have_ended_since_its_arrival_show_overload(ended, seconds):
+    assert wait_s(lost(1), ended=ended) == seconds
 
 
 def test_the_share_scales_the_limit():

@@ -9,7 +9,7 @@ from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.rates import PrefillTimes
 from umbp.fsm import PrefixLost, RequestContext
 from umbp.fsm.disk_reads import DiskReads
-from umbp.fsm.giving_way import LOST_SHARE, longest_wait_s
+from umbp.fsm.giving_way import LOST_SHARE
 from umbp.fsm.queue_pass import Inquiry
 
 
@@ -37,8 +37,10 @@ class LostPrefixes:
             return
         known, _ = self._misses.known_tokens(context, context.epoch, least, tokens)
         if known > least:
-            requests, prefill_s = self._driver.core.requests.values(), self._prefill.predict_s
-            wait_s = longest_wait_s(context, requests, self._share, prefill_s, self._last_hash)
+            core, prefill_s = self._driver.core, self._prefill.predict_s
+            wait_s = core.queue.way.longest_wait_s(
+                context, core.requests.values(), self._share, prefill_s, self._last_hash
+            )
             self._driver.give(PrefixLost(context.request_id, known - found, wait_s))
 
     def _last_hash(self, context: RequestContext, tokens: int) -> tuple[bytes, ...]:
