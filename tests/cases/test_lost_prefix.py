@@ -4,7 +4,7 @@
 import random
 
 import pytest
-from scheduler_rig import BLOCK_TOKENS
+from scheduler_rig import BLOCK_TOKENS, STEPS_MAX
 
 from umbp.fsm import Wait, giving_way
 
@@ -41,7 +41,9 @@ def turns(rig, *names, priorities=()):
     for name in names:
         rig.add(name, text(name), outputs=4, priority=dict(priorities).get(name, 0))
     order = {}
-    while rig.scheduler.has_requests():
+    for _ in range(STEPS_MAX):
+        if not rig.scheduler.has_requests():
+            break
         started = rig.step().num_scheduled_tokens
         waiting = (one for one in names if one not in started)
         order.update(dict.fromkeys(one for one in waiting if rig.requests[one].num_computed_tokens))
@@ -156,4 +158,19 @@ def test_a_shared_beginning_is_not_searched_again_in_each_step(make_rig, monkeyp
         rig.step()
         waits.append(rig.side.core.requests["lost"].wait)
     assert waits == 2 * [Wait.LOST_PREFIX, Wait.TURN, Wait.TURN]
+    rig.run()
+
+
+@pytest.mark.usefixtures("overloaded")
+def test_at_its_turn_it_is_looked_up_and_held_again(make_rig):
+    rig = busy(make_rig, blocks=10)
+    for name in (LOST[0], "new"):
+        rig.add(name, text(name))
+    rig.step()
+    rig.abort("new")
+    for _ in range(3):
+        rig.step()
+    context = rig.side.core.requests[LOST[0]]
+    assert (context.wait, context.is_asked_again) == (Wait.ROOM, True)
+    assert [one.request for one in rig.side.retention.refreshes.held] == [context]
     rig.run()

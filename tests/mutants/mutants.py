@@ -182,6 +182,12 @@ MUTANTS: Final = (
         (LOST,),
     ),
     Mutant(
+        "lost prefix: it loads a hit that has had no hold",
+        "request.answered_s = -math.inf",
+        "pass",
+        (LOST,),
+    ),
+    Mutant(
         "a monitor takes all holds",
         "passed[: int(len(passed) * self._needed_share(passed, since))]",
         "passed",

@@ -55,6 +55,12 @@ def _wait_of(engine: ScenarioEngine, request: Request) -> Wait | None:
     return context.wait if context else Wait.TURN  # umbp forgets a request after an hour.
 
 
+def _deadlines(engine: ScenarioEngine) -> dict[Request, float]:
+    """Returns the requests that are set aside, and until when each may be passed."""
+    way = engine.connector.scheduler_side.core.queue.way
+    return {one.source: until_s for one, until_s in way.until_s.items()}
+
+
 def _has_evicted_hit(engine: ScenarioEngine, request: Request) -> bool:
     """The pool may lose a hit after its lookup. umbp then still has something to load."""
     context = engine.connector.scheduler_side.core.requests.get(request.request_id)
@@ -77,7 +83,7 @@ class WaitsEnd(Watcher):
     """The first request of the queue outlasts few *turnovers*, apart from its limited waits.
 
     A turnover ends when all requests that had blocks at its start have given them back. None counts
-    while the request is set aside. That ends at a deadline, which never moves.
+    while the request is set aside, which ``GivingWayEnds`` watches.
     """
 
     promise = "every wait ends"
@@ -89,15 +95,11 @@ class WaitsEnd(Watcher):
         self._holders: set[Request] = set()
         self._is_owed, self._turnovers = False, 0
         self._running: list[Request] = []
-        self._aside_s: dict[Request, float] = {}
 
     def after_schedule(self, batch: SimBatch) -> None:
         engine = self.engine
         if not self.applies:
             return
-        for one, until_s in engine.connector.scheduler_side.core.queue.way.until_s.items():
-            if self._aside_s.setdefault(one.source, until_s) != until_s or until_s == math.inf:
-                raise Starved(f"{one.request_id} is set aside without a fixed deadline")
         old = {one for one in self._running if one.status == RequestStatus.RUNNING}
         first = next(iter(_queue(engine, old)), None)
         if first is not self._first:
@@ -106,7 +108,7 @@ class WaitsEnd(Watcher):
         if first is None or first.num_preemptions or first in self._running:
             return
         self.judged.add(first)
-        if self._aside_s.get(first, -math.inf) > engine.world.clock.now():
+        if _deadlines(engine).get(first, -math.inf) > engine.world.clock.now():
             return
         # vLLM itself passes over a request for as long as running ones have all slots.
         others = set(map(_adapter, old)) - {0, _adapter(first)}
@@ -118,6 +120,29 @@ class WaitsEnd(Watcher):
         self._holders = holders
         if self._turnovers > TURNOVERS_MAX:
             raise Starved(f"{first.request_id} still waits for {_wait_of(engine, first)}")
+
+
+class GivingWayEnds(Watcher):
+    """A request with a lost prefix is passed only until a deadline, which never moves."""
+
+    promise = "a lost prefix gives way for a limited time"
+
+    def __init__(self, engine: ScenarioEngine) -> None:
+        super().__init__(engine)
+        self.applies = True
+        self._until_s: dict[Request, float] = {}
+        self._last_s = engine.world.clock.now()
+
+    def after_schedule(self, batch: SimBatch) -> None:
+        before_s, self._last_s = self._last_s, self.engine.world.clock.now()
+        for request, until_s in _deadlines(self.engine).items():
+            if self._until_s.setdefault(request, until_s) != until_s or until_s == math.inf:
+                raise Starved(f"{request.request_id} is set aside without a fixed deadline")
+        for one in self.engine.connector.scheduler_side.delayed:
+            if one.wait is Wait.LOST_PREFIX:
+                self.judged.add(one.source)
+                if before_s > self._until_s[one.source]:
+                    raise Starved(f"{one.request_id} gives way after its deadline")
 
 
 class StoreWaitsEnd(Watcher):

@@ -28,7 +28,7 @@ from soak.harm_runs import VllmHangs
 from soak.holds import RenewalsEnd
 from soak.models import model_of
 from soak.promised_hits import NothingLost
-from soak.promises import NoIdling, StoreWaitsEnd, WaitsEnd
+from soak.promises import GivingWayEnds, NoIdling, StoreWaitsEnd, WaitsEnd
 from soak.records import RecordsAgree
 from soak.router import RouterKnowsPool
 from soak.scenario import Feature, Scenario
@@ -39,7 +39,7 @@ from soak.watcher import Watcher
 Watch = Callable[[ScenarioEngine], Watcher]
 
 WATCHERS: Final[list[type[Watcher]]] = [
-    *(WaitsEnd, StoreWaitsEnd, NoIdling, NothingLost, StoreLimitsHold),
+    *(WaitsEnd, GivingWayEnds, StoreWaitsEnd, NoIdling, NothingLost, StoreLimitsHold),
     *(RouterKnowsPool, RecordsAgree, RenewalsEnd, StepKeysBounded),
 ]
 """The checks of every scenario, beside those of the simulator itself."""

@@ -4,6 +4,7 @@
 The first functions are effects for ``table``. ``waits`` has the reasons to wait.
 """
 
+import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -54,6 +55,8 @@ def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) 
     found = core.hit_tokens(request.request_id, facts.local_tokens, core.now_s)
     hit = found if isinstance(found, int) else None
     wait = wait_of(core, request, facts, hit)
+    if request in core.queue.way.until_s:
+        _follow_aside(core, request, wait)
     if wait is not None:
         _wait(core, request, facts, wait)
         return
@@ -69,6 +72,15 @@ def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) 
         core.emit(commands.PinObjects(request, LoadMode.IN_STEP))
     else:
         core.emit(commands.Load(request, hit, LoadMode.BETWEEN_STEPS))
+
+
+def _follow_aside(core: "Core", request: RequestContext, wait: Wait | None) -> None:
+    """Keeps a request that is set aside from loading a hit that has had no hold meanwhile."""
+    if wait is None or WAITS[wait].needs_lookup:  # Its turn has come, but it may yet lack room.
+        del core.queue.way.until_s[request]
+        core.emit(NotePhase(request, _WAITING, request.hit_end_tokens + request.lost_tokens))
+    else:
+        request.answered_s = -math.inf
 
 
 def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, wait: Wait) -> None:

@@ -62,7 +62,7 @@ class GivingWay:
 
     def is_aside(self, request: RequestContext, now_s: float) -> bool:
         """Returns whether a request is set aside, and may still be passed."""
-        return not request.keeps_turn and self.until_s.get(request, -math.inf) > now_s
+        return self.until_s.get(request, -math.inf) > now_s
 
     def gather(self, request: RequestContext, facts: AdmissionAsked, now_s: float) -> None:
         """Finds out whether a request gives way, or must stay behind one that has."""
