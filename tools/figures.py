@@ -92,7 +92,7 @@ def simulated() -> dict[str, Runs]:
 
 
 def _turns_and_waits(seeds: Sequence[Mapping[str, float]]) -> str:
-    names = ("turns_a_minute", "ttft_p50_s", "ttft_max_s")
+    names = ("turns_a_minute", "ttft_mean_s", "ttft_max_s")
     turns, mean, longest = (fmean(one[name] for one in seeds) for name in names)
     return f"**{turns:.1f}**<br>{mean:.0f}&nbsp;/&nbsp;{longest:.0f}"
 

@@ -18,7 +18,6 @@ from umbp.retention.learning.model import ReuseModel
 from umbp.retention.learning.size_judge import SizeJudge
 from umbp.retention.planner import Retention
 from umbp.retention.refreshes import Refreshes
-from umbp.retention.thrashing import ThrashingGuard
 
 
 def _always(value: object) -> property:
@@ -40,7 +39,6 @@ RULES: Final[dict[str, list[tuple[type, str, object]]]] = {
         (GhostCaches, "outputs_pay", _always(True)),
     ],
     "refills": [(Retention, "lost", lambda *_: None)],
-    "thrashing": [(ThrashingGuard, "note_loss", lambda *_: None)],
 }
 """What replaces each rule. Without the size judge, a pool is always exclusive."""
 
