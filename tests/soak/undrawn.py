@@ -123,6 +123,11 @@ SETTINGS: Final = (
         only_in="vllm_compat/engine.py",
     ),
     Undrawn(
+        "VLLM_LOG_STATS_INTERVAL",
+        "It only says how often a server logs umbp's figures.",
+        only_in="connector.py",
+    ),
+    Undrawn(
         "object_key_prefix",
         "It only gives the engine a random namespace.",
         only_in="vllm_compat/engine.py",

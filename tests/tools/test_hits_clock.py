@@ -30,7 +30,7 @@ def job_of(tokens, shared=0, answer=1, arrived_s=0.0, **times):
 
 
 def result_of(text, turns, seed=1, load=LOAD):
-    return Result(Key(load, Contender.parse(text), seed), Figures(turns, 1.0, 2.0, 3.0, 0.5))
+    return Result(Key(load, Contender.parse(text), seed), Figures(turns, 1.5, 1.0, 2.0, 3.0, 0.5))
 
 
 def write_trace(folder, first, added, answer, pause_s=0, turns=200):
@@ -101,7 +101,7 @@ def test_figures_leave_out_the_warm_up_and_count_a_turn_that_still_waits():
         job_of(300, arrived_s=70, first_s=72, ended_s=80, computed=20),
         job_of(100, arrived_s=90),
     ]
-    assert attrs.astuple(Figures.of(jobs, 60, 120, 2)) == pytest.approx((1, 4, 24.8, 30, 0.1))
+    assert attrs.astuple(Figures.of(jobs, 60, 120, 2)) == pytest.approx((1, 12, 4, 24.8, 30, 0.1))
 
 
 def test_the_times_are_as_near_to_those_of_the_h200_as_the_manual_says():
