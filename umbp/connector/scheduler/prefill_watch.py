@@ -27,7 +27,9 @@ class PrefillWatch(PrefillTimes):
         self.time_steps()
         output = step.source.output
         counts = output.num_scheduled_tokens
-        if max(counts.values(), default=0) <= _DECODE_TOKENS:
+        # The first test spares a step that only decodes the walk through its batch.
+        beyond_one = output.total_num_scheduled_tokens - len(counts)
+        if beyond_one < _DECODE_TOKENS or max(counts.values()) <= _DECODE_TOKENS:
             return
         tokens = positions = 0.0
         for request_id, count in counts.items():
