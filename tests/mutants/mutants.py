@@ -164,7 +164,7 @@ MUTANTS: Final = (
         (LOST,),
     ),
     Mutant(
-        "lost prefix: it gives way to nobody",
+        "lost prefix: it gives way although no other request waits",
         "self._has_takers = self._is_taken",
         "pass",
         (LOST,),

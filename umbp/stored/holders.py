@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 _LOOKS: Final = 3
-"""A process opens the file anew for each read, so one look may miss it."""
+"""How often to list a process's open files. An engine reopens its epoch file for each read, so a
+single listing can miss that file."""
 
 
 class Holder(NamedTuple):

@@ -245,7 +245,8 @@ def test_zstd_may_begin_with_a_skippable_frame_and_have_a_long_window(tmp_path):
 
 
 def test_parquet_is_read_with_its_extra(tmp_path, monkeypatch):
-    duckdb, path = pytest.importorskip("duckdb"), tmp_path / "observations.parquet"
+    duckdb = pytest.importorskip("duckdb", reason="it comes with the extra parquet")
+    path = tmp_path / "observations.parquet"
     (tmp_path / "rows.json").write_text(json_lines(), encoding="utf-8")
     duckdb.sql(
         "select to_timestamp(1796288400 + timestamp) as start_time, session_id, "

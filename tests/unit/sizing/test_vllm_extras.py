@@ -79,7 +79,9 @@ def test_images_without_their_bodies_are_doubtful(read):
 
 @pytest.mark.slow
 def test_the_lines_are_those_that_vllm_writes(read, caplog, monkeypatch):
-    module = pytest.importorskip("vllm.entrypoints.serve.utils.request_logger")
+    module = pytest.importorskip(
+        "vllm.entrypoints.serve.utils.request_logger", reason="this vLLM lacks that logger"
+    )
     if not hasattr(module.RequestLogger, "log_request_body"):
         pytest.skip("this vLLM logs no bodies")
     from vllm.entrypoints.openai.chat_completion.protocol import ChatCompletionRequest
