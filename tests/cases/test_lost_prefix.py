@@ -61,7 +61,7 @@ def test_cached_and_new_prompts_pass_lost_ones_which_keep_their_order(make_rig, 
     assert rig.side.counters()["requests_set_aside"] == 2
 
 
-@pytest.mark.parametrize(("count", "set_aside"), [(3, 0), (8, 5)])
+@pytest.mark.parametrize(("count", "set_aside"), [(6, 0), (8, 2)])
 def test_only_many_lost_prefixes_at_a_time_are_set_aside(make_rig, count, set_aside):
     rig = busy(make_rig)
     turns(rig, *LOST[:count], "warm")

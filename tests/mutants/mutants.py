@@ -171,9 +171,15 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lost prefix: a single loss is overload",
-        "_USUAL_LOSSES: Final = 2",
-        "_USUAL_LOSSES: Final = 0",
+        "_OVERLOAD_LOSSES: Final = 6",
+        "_OVERLOAD_LOSSES: Final = 0",
         (LOST,),
+    ),
+    Mutant(
+        "lost prefix: overload ends while requests are set aside",
+        "is_overloaded = is_overloaded or one in self.until_s",
+        "pass",
+        ("tests/unit/fsm/test_giving_way.py",),
     ),
     Mutant(
         "lost prefix: each step searches the system prompt",

@@ -27,8 +27,9 @@ _LOSS_WEIGHT: Final = 8 / 3
 """With the default share, a request gives way for at most four times the prefill of earlier lost
 prefixes. So waits lengthen each other only while such prefills take over a quarter of the time."""
 
-_USUAL_LOSSES: Final = 2
-"""So many lost prefixes ahead of a request are no sign of overload. Some pauses are long."""
+_OVERLOAD_LOSSES: Final = 6
+"""Overload begins with so many lost prefixes ahead of a request, and lasts while one is set aside.
+Fewer come from long pauses. Giving way would then lengthen their waits, and save no prefill."""
 
 _FOR_ROOM: Final = (Wait.ROOM, Wait.RESERVED)
 
@@ -120,9 +121,11 @@ class GivingWay:
         # A system prompt stays on the GPU, and equal prefixes are computed once.
         begin = request.local_tokens
         prefixes: dict[Hashable, tuple[int, int]] = {}
+        is_overloaded = False
         for one in itertools.takewhile(lambda one: one is not request, requests):
             end = one.hit_end_tokens + one.lost_tokens
             if end > begin and one.priority <= request.priority:
+                is_overloaded = is_overloaded or one in self.until_s
                 prefixes.setdefault(name_prefix(one, end), (end - begin, one.lost_tokens))
         if not prefixes:
             return 0.0
@@ -130,6 +133,8 @@ class GivingWay:
         # The mean length of the prefix that a token is in.
         length = sum(one * one for one in lengths) // sum(lengths)
         # A small batch holds few losses at a time, so those that it has waited behind count, too.
-        usual = max(0, _USUAL_LOSSES * length - (self.ended_losses - request.earlier_losses))
-        tokens = share * min(sum(lengths), _LOSS_WEIGHT * (sum(losses) - usual))
-        return float(max(0, tokens) / length * prefill_s(begin, begin + length))
+        ahead = sum(losses) + self.ended_losses - request.earlier_losses
+        if not is_overloaded and ahead < _OVERLOAD_LOSSES * length:
+            return 0.0
+        tokens = share * min(sum(lengths), _LOSS_WEIGHT * sum(losses))
+        return float(tokens / length * prefill_s(begin, begin + length))

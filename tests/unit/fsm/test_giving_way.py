@@ -15,9 +15,9 @@ def lost(count, **fields):
     return [request(f"lost {number}", lost=100, **fields) for number in range(count)]
 
 
-def wait_s(earlier, later=(), share=1.5, ended=0, **fields):
+def wait_s(earlier, later=(), share=1.5, ended=0, aside=(), **fields):
     own, way = request("own", **fields), GivingWay(16)
-    way.ended_losses = 5000
+    way.ended_losses, way.until_s = 5000, dict.fromkeys(aside, 1.0)
     way.note_arrival(own)
     way.ended_losses += ended
     return way.longest_wait_s(
@@ -25,15 +25,21 @@ def wait_s(earlier, later=(), share=1.5, ended=0, **fields):
     )
 
 
-@pytest.mark.parametrize(("count", "seconds"), [(0, 0), (2, 0), (3, 400), (6, 1600), (30, 7500)])
+@pytest.mark.parametrize(("count", "seconds"), [(0, 0), (5, 0), (6, 2400), (9, 3600), (30, 7500)])
 def test_the_wait_grows_with_the_losses_up_to_a_share_of_all_reuse(count, seconds):
     hits = [request(f"hit {number}", hit=100) for number in range(20)]
     assert wait_s(hits + lost(count)) == pytest.approx(seconds)
 
 
-@pytest.mark.parametrize(("ended", "seconds"), [(0, 0), (100, 0), (200, 150), (900, 150)])
+@pytest.mark.parametrize(("ended", "seconds"), [(0, 0), (400, 0), (500, 150), (900, 150)])
 def test_losses_that_have_ended_since_its_arrival_show_overload(ended, seconds):
     assert wait_s(lost(1), ended=ended) == seconds
+
+
+def test_overload_lasts_while_a_request_of_its_priority_is_set_aside():
+    same, batch = request("same", lost=100), request("batch", lost=100, priority=1)
+    assert wait_s([same, batch], aside=[same]) == 150
+    assert wait_s([same, batch], aside=[batch]) == 0
 
 
 def test_the_share_scales_the_limit():
