@@ -11,8 +11,9 @@ A file passes through these modules in order:
     pairs     a line of key=value pairs to an object
     objects   JSON to records: JSON in texts, requests in lists
     spans     advice for the files of tracing systems
-    fields    a record to the lengths and ids of a request
+    fields    the names in a record to the fields of a request
     gen_ai    OpenTelemetry's names for these fields, and what its lengths count
+    values    a record to the lengths and ids of a request
     messages  what the messages of requests share
     entries   records to requests, within the ``limits``
     times     the spellings of times
@@ -40,11 +41,11 @@ and makes the ``report``, whose advice on disks is from ``disk_speed`` and ``dis
 """
 
 from umbp.sizing.entries import DEFAULT_BLOCK_TOKENS
-from umbp.sizing.fields import Line
 from umbp.sizing.gpu import gpu_hits
 from umbp.sizing.log import Log, LoggedRequest
 from umbp.sizing.reader import read_log
 from umbp.sizing.replay import UNLIMITED_BYTES, restored_tokens
+from umbp.sizing.values import Line
 
 __all__ = [
     "DEFAULT_BLOCK_TOKENS",

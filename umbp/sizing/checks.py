@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from umbp.sizing.fields import no_number
 from umbp.sizing.log import Log, LogEntry, Notes
 from umbp.sizing.turns import IF_NEW_TOKENS, later_turns
+from umbp.sizing.values import no_number
 from umbp.utils.shell import shell_word
 
 _PROMPT_TOKENS_MIN: Final = 16

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from umbp.sizing.checks import Uncounted
-from umbp.sizing.fields import BadLine, Fields, Record, listed
+from umbp.sizing.fields import Fields, listed
 from umbp.sizing.limits import TRIAL_LINES, Limits
 from umbp.sizing.lines import NumberedLine
 from umbp.sizing.load_generators import generator_of
@@ -13,6 +13,7 @@ from umbp.sizing.log import BadLog, LogEntry, Notes, Progress, chained
 from umbp.sizing.messages import add_pieces
 from umbp.sizing.prefixes import LinePrefix
 from umbp.sizing.records import Records
+from umbp.sizing.values import BadLine, Record
 from umbp.sizing.vllm_log import VllmLog
 
 DEFAULT_BLOCK_TOKENS: Final = 64

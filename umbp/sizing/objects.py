@@ -9,10 +9,11 @@ from typing import Any, Final
 
 import msgspec
 
-from umbp.sizing.fields import Fields, Record
+from umbp.sizing.fields import Fields
 from umbp.sizing.log import Notes
 from umbp.sizing.pairs import decoded, is_encoded, pairs_in
 from umbp.sizing.spans import Spans, spans_like
+from umbp.sizing.values import Record
 
 Flat = dict[str, Any]
 

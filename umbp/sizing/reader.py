@@ -15,7 +15,7 @@ import numpy as np
 from umbp.errors import ConfigError
 from umbp.sizing.checks import check_entries, engine_hits
 from umbp.sizing.entries import DEFAULT_BLOCK_TOKENS, REQUEST_BLOCKS_MIN, Entries
-from umbp.sizing.fields import Fields, no_length
+from umbp.sizing.fields import Fields
 from umbp.sizing.files import (
     name_of,
     numbering,
@@ -46,6 +46,7 @@ from umbp.sizing.replicas import find_replicas
 from umbp.sizing.trimming import find_trimmed
 from umbp.sizing.turns import join_turns, time_turns
 from umbp.sizing.units import with_usual_unit
+from umbp.sizing.values import no_length
 from umbp.utils.text import one_line
 
 _BLOCKS_MAX: Final = 2_000_000

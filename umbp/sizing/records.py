@@ -10,7 +10,7 @@ from typing import Final
 
 import attrs
 
-from umbp.sizing.fields import NAMES, Fields, Record
+from umbp.sizing.fields import NAMES, Fields
 from umbp.sizing.limits import LINE_CHARS_MAX
 from umbp.sizing.lines import NumberedLine
 from umbp.sizing.log import BadLog, LogEntry, Notes
@@ -18,6 +18,7 @@ from umbp.sizing.objects import OBJECT_START, Objects, values_in
 from umbp.sizing.pairs import is_encoded
 from umbp.sizing.prefixes import LinePrefix, prefix_of
 from umbp.sizing.spans import Spans
+from umbp.sizing.values import Record
 from umbp.sizing.vllm_log import MARKER, VllmLog
 
 NO_REQUEST: Final = "not a request"
