@@ -10,6 +10,7 @@
 # Proof: when a prefix is reused after it has left the GPU, this metric counts its tokens:
 #   curl -s localhost:8081/metrics | grep umbp_restored_tokens_total
 # Workers have no URL for `umbp check`, so check a `vllm serve` with the same model and flags.
+# Dynamo offers the KV events, which contain the prompts, on all interfaces, so use a firewall.
 export DYN_DISCOVERY_BACKEND=file
 python -m dynamo.frontend --router-mode kv --http-host 127.0.0.1 &
 DYN_SYSTEM_PORT=8081 python -m dynamo.vllm --model "$1" \

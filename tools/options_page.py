@@ -39,7 +39,8 @@ _COMMON_HELP: Final = {
     "disk_write_bytes_per_s": "The limit on writes to the disk, summed like its capacity. The "
     "default is 1 GiB/s, within [a daily budget](sizing.md#the-write-budget) that this lifts.",
     "use_hugepages": "Put the pool into reserved huge pages of 2 MiB. If too few are free, true "
-    "stops the start, and null takes normal pages. MORI always takes normal pages then.",
+    "stops the start, and null takes normal pages. MORI's backends have no null, and always take "
+    "normal pages then.",
     "dedup_tp_replicated_kv": "Keep one copy of each block for tensor-parallel ranks that hold the "
     "same KV. The default is true, except for `memory` on ROCm.",
     "device_staging": "Gather each block in a buffer on the GPU, so that MORI copies it in one "

@@ -16,7 +16,9 @@ FIRST_TOKENS: Final = "first tokens"
 STEPS: Final = "steps"
 HOOKS: Final = "hooks"
 PARTS: Final = ("arrival", "hash", "queue", "room", "load", "plan", "wait", "step", "rest", "reply")
-"""The parts of a time to the first token. benchmarks/README.md explains them."""
+"""The parts of a time to the first token. They end when the engine has the request, vLLM has hashed
+it, the scheduler takes it, it has blocks, the plan of its first step begins and ends, the GPU
+begins and ends that step, and the scheduler and the client have the token."""
 
 _GRAPH_TOKENS: Final = 512
 _BESIDE: Final = {"load": "a plain load", "staged": "an overlapped load", "store": "a store"}

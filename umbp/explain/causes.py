@@ -116,7 +116,8 @@ CAUSES: Final = {
         "a first prompt needs no action; if the pool has had it, enlarge the pool",
     ),
     MissCause.OTHER_CONNECTOR: Meaning(
-        "vLLM took the hit of another connector", "list umbp first in the MultiConnector"
+        "vLLM took the hit of another connector",
+        "list umbp first in the MultiConnector, unless this is a decode engine",
     ),
     MissCause.HIT_UNUSED: Meaning(
         "vLLM started the request without umbp's hit",

@@ -20,5 +20,5 @@ The scheduler and ``umbp size`` both drive ``planner.Retention``, so read that f
 ``deferral``      when a deferred store begins, and which priority its blocks get
 ================= =============================================================================
 
-contributing/internals.md has the reasons for the rules.
+contributing/internals.md has the reasons for the rules, and retention.md what each is worth.
 """

@@ -53,7 +53,8 @@ The manifest lacks this field if that digest is its namespace.
 _DOUBTS: Final = {
     "fixes": (
         "could store wrong KV in such an engine until 0.13",
-        "if no client has sent streaming input or mrope_position_delta",
+        "if no client has sent streaming input or mrope_position_delta, and no release before 0.11 "
+        "has written KV for Mamba layers",
     ),
     "patches": ("did not record the hooks and patches of plugins", "if these have not changed"),
 }

@@ -2,7 +2,7 @@
 """Says how much of a request's KV is reusable. No hit goes beyond it, and no store.
 
 KV is reusable if its block hashes name all that it depends on, and if vLLM goes on after a hit as
-it would after computing it. contributing/rare-cases.md explains each case in which this fails.
+it would after computing it. contributing/rare-cases.md explains when this fails.
 """
 
 import secrets
