@@ -94,7 +94,7 @@ QUICK = Plan(
     queue_length=20,
     queue_rounds=2,
     turn_rounds=2,
-    lost=(20, 256),
+    lost=(300, 256),
 )
 USUAL = Plan(
     SHORT,

@@ -7,6 +7,7 @@ evicts another one. So such a request is *set aside*, and the cached conversatio
 
 import itertools
 import math
+from collections import deque
 from collections.abc import Callable, Hashable, Iterable
 from typing import Final
 
@@ -39,7 +40,6 @@ class GivingWay:
 
     Attributes:
         until_s: The requests that are set aside, and the time until which each may be passed.
-        ended_losses: The lost tokens of all requests that have ended.
     """
 
     def __init__(self, hash_tokens: int) -> None:
@@ -47,7 +47,9 @@ class GivingWay:
         # The tokens that the engine has searched, less those that its steps since allow.
         self._searched_tokens = 0
         self.until_s: dict[RequestContext, float] = {}
-        self.ended_losses = 0
+        # The lost tokens of the last requests to end, with the newest arrival's generation by then.
+        self._ended: deque[tuple[int, int]] = deque(maxlen=ASIDE_MAX)
+        self._newest = 0
         # False once the engine has passed these requests in vain, until another one arrives.
         self._has_takers = True
         # The priority of those that have given way in this step.
@@ -59,7 +61,12 @@ class GivingWay:
 
     def note_arrival(self, request: RequestContext) -> None:
         """Records that a request has arrived, which may be able to pass."""
-        self._has_takers, request.earlier_losses = True, self.ended_losses
+        self._has_takers, self._newest = True, request.generation
+
+    def note_end(self, request: RequestContext) -> None:
+        """Records the lost prefix of a request that has ended, if it had one."""
+        if request.lost_tokens:
+            self._ended.append((self._newest, request.lost_tokens))
 
     def is_aside(self, request: RequestContext, now_s: float) -> bool:
         """Returns whether a request is set aside, and may still be passed."""
@@ -133,8 +140,8 @@ class GivingWay:
         # The mean length of the prefix that a token is in.
         length = sum(one * one for one in lengths) // sum(lengths)
         # A small batch holds few losses at a time, so those that it has waited behind count, too.
-        ahead = sum(losses) + self.ended_losses - request.earlier_losses
-        if not is_overloaded and ahead < _OVERLOAD_LOSSES * length:
+        ended = sum(lost for newest, lost in self._ended if newest >= request.generation)
+        if not is_overloaded and sum(losses) + ended < _OVERLOAD_LOSSES * length:
             return 0.0
         tokens = share * min(sum(lengths), _LOSS_WEIGHT * sum(losses))
         return float(tokens / length * prefill_s(begin, begin + length))

@@ -169,7 +169,6 @@ class RequestContext(Timed):
 
     # ---- The wait, and the last offer to the engine. ``admission`` writes these.
     lost_tokens: int = 0  # Tokens after its hit that have had KV, if they are many.
-    earlier_losses: int = 0  # ``GivingWay.ended_losses`` at its arrival.
     wait_deadline_s: float = math.inf  # When ``wait`` is overdue, or a load counts as slow.
     joined: "TransferLease | None" = None  # Another request's load that it has waited for.
     joined_tokens: int = 0  # Tokens in the engine's own cache when that wait began.

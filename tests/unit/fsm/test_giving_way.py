@@ -7,8 +7,8 @@ from umbp.fsm import RequestContext
 from umbp.fsm.giving_way import GivingWay
 
 
-def request(name, hit=0, lost=0, **fields):
-    return RequestContext(name, None, 0, 0, hit_end_tokens=hit, lost_tokens=lost, **fields)
+def request(name, hit=0, lost=0, generation=0, **fields):
+    return RequestContext(name, None, generation, 0, hit_end_tokens=hit, lost_tokens=lost, **fields)
 
 
 def lost(count, **fields):
@@ -16,10 +16,11 @@ def lost(count, **fields):
 
 
 def wait_s(earlier, later=(), share=1.5, ended=0, aside=(), **fields):
-    own, way = request("own", **fields), GivingWay(16)
-    way.ended_losses, way.until_s = 5000, dict.fromkeys(aside, 1.0)
+    own, way = request("own", generation=1, **fields), GivingWay(16)
+    way.until_s = dict.fromkeys(aside, 1.0)
+    way.note_end(request("before its arrival", lost=5000))
     way.note_arrival(own)
-    way.ended_losses += ended
+    way.note_end(request("ended", lost=ended))
     return way.longest_wait_s(
         own, [*earlier, own, *later], share, lambda a, b: b - a, lambda one, _: one.request_id
     )
