@@ -8,7 +8,7 @@ repos:
         entry: ruff check --fix --force-exclude
         language: python
         types: [python]
-        additional_dependencies: &ruff [ruff==0.17.6]  # As in tools/requirements/dev.txt.
+        additional_dependencies: &ruff [ruff==0.17.8]  # As in tools/requirements/dev.txt.
       - id: ruff-format
         name: ruff format
         entry: ruff format --force-exclude

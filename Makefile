@@ -21,7 +21,7 @@ ON_CPU := $(filter --cpu,$(ARGS))
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/make \1\t\2/' | expand -t 16
 
-setup:  ## create or update the environments (REQUIRE="mori plain newest image": all or fail)
+setup:  ## create or update the environments (REQUIRE="mori plain newest": all or fail)
 	@$(PYTHON) tools/setup.py --require "$(REQUIRE)"
 
 test:  ## in five minutes: one environment, ruff, and the tests of plain pytest (ARGS="..." for pytest)
@@ -74,7 +74,7 @@ bench: setup  ## set up and run the benchmarks, which print ratios (ARGS="..." f
 
 check: setup lint site  ## set up, then formatting, style, types, import contracts and the site
 	$(RUN) --profile best -- mypy
-	$(RUN) --profile best -- lint-imports
+	$(RUN) --profile newest -- lint-imports
 
 lint: setup  ## formatting and style alone
 	$(RUN) --profile best -- ruff format --check .
@@ -94,7 +94,7 @@ docs: diagram  ## write all generated pages, the tables of figures, the dashboar
 	$(RUN) --profile best -- python tools/figures.py .
 
 site: setup  ## write the documentation as a site to build/site; a broken link fails
-	@NO_MKDOCS_2_WARNING=1 $(RUN) --profile best -- mkdocs build --strict
+	@NO_MKDOCS_2_WARNING=1 $(RUN) --profile newest -- mkdocs build --strict
 
 clean:  ## remove the environments, the built libraries and the caches
 	rm -rf .envs .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache build \

@@ -6,7 +6,6 @@
 
 The profile `mori` has vLLM and MORI, and `plain` has only vLLM. `best` is `mori` if it exists,
 otherwise `plain`. `newest` has the newest vLLM; without it, another profile runs the command.
-`image` has that vLLM on the Python of its images.
 `each` runs the command in all profiles, and fails if any run fails.
 `--newest-vllm` gives one profile the newest vLLM, so that MORI can run beside it.
 """
@@ -21,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from setup_env import layout, vllm_release
 from setup_env.profiles import read_profiles
-from setup_env.runner import IMAGE, PROFILES, in_front, profile_environment
+from setup_env.runner import PROFILES, in_front, profile_environment
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Returns the exit status of the command, or 2 if it cannot be run."""
     parser = argparse.ArgumentParser(description="Runs a command in one of the environments.")
-    parser.add_argument("--profile", choices=[*PROFILES, IMAGE, "best", "each"], default="best")
+    parser.add_argument("--profile", choices=[*PROFILES, "best", "each"], default="best")
     parser.add_argument("--newest-vllm", action="store_true", help="in place of the profile's own")
     parser.add_argument("command", nargs="+", help="after --: the program and its arguments")
     options = parser.parse_args(arguments)
@@ -76,7 +75,7 @@ def _replace_process(command: list[str], environment: dict[str, str]) -> int:
 
 def _run_each(folders: dict[str, str], command: list[str]) -> int:
     results: dict[str, int] = {}
-    for profile in (*PROFILES, IMAGE):
+    for profile in PROFILES:
         if profile not in folders:
             print(f"== profile {profile}: not available on this machine", flush=True)
             continue

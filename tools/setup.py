@@ -48,7 +48,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--require",
         default="",
         metavar="PROFILES",
-        help='fail unless these profiles are made, such as "mori plain newest image"',
+        help='fail unless these profiles are made, such as "mori plain newest"',
     )
     parser.add_argument(
         "--only",
@@ -93,11 +93,11 @@ def _set_up(console: Console, only: str | None = None) -> list[str]:
         return _make_one(choice, only, console)
     if choice.mori is not None:
         try:
-            _build_mori(choice.mori, console, beside=_without_mori(choice))
+            _build_mori(choice.mori, console, beside=choice.plain)
         except MoriUnavailableError as error:
             choice = with_plain(found, None, str(error))
     if choice.plain is not None:
-        environment.build(console, *_without_mori(choice))
+        environment.build(console, choice.plain)
     elif choice.mori is None:
         raise SetupError(choice.plain_reason)
     if choice.newest is not None:
@@ -105,11 +105,6 @@ def _set_up(console: Console, only: str | None = None) -> list[str]:
     write_profiles(choice.plans)
     _report(choice, console)
     return [plan.profile for plan in choice.plans]
-
-
-def _without_mori(choice: Choice) -> list[Plan]:
-    """Returns the environments of `plain` and `image`. They may be the same one."""
-    return list({plan.version: plan for plan in (choice.plain, choice.image) if plan}.values())
 
 
 def _make_one(choice: Choice, profile: str, console: Console) -> list[str]:
@@ -131,12 +126,12 @@ def _make_one(choice: Choice, profile: str, console: Console) -> list[str]:
     return [one.profile for one in ready]
 
 
-def _build_mori(plan: Plan, console: Console, beside: Sequence[Plan] = ()) -> None:
-    """Builds the environment for MORI, with its libraries, and meanwhile those in `beside`."""
+def _build_mori(plan: Plan, console: Console, beside: Plan | None = None) -> None:
+    """Builds the environment for MORI, with its libraries, and meanwhile that of `beside`."""
     for program in ("make", "gcc"):
         if shutil.which(program) is None:
             raise MoriUnavailableError(f"{program} is not installed: install gcc and make")
-    environment_digest, *_ = environment.build(console, plan, *beside)
+    environment_digest, *_ = environment.build(console, *filter(None, (plan, beside)))
     _build_hip_host(console)
     _build_verbs_tcp(console)
     checked = layout.NATIVE / "checked"
@@ -218,9 +213,7 @@ def _report(choice: Choice, console: Console) -> None:
     if choice.plain is None:
         console.say(f"profile plain: not made: {choice.plain_reason}")
     if choice.newest is None:
-        console.say("profile newest: not made: it needs Python 3.11 or later: install one")
-    if choice.image is None:
-        console.say("profile image: not made: it needs Python 3.14, on PATH or in pyenv")
+        console.say("profile newest: not made: it needs Python 3.11 to 3.14: install one")
 
 
 if __name__ == "__main__":

@@ -20,19 +20,19 @@ concurrency:
 jobs:
   ci:
     if: github.event_name == 'push' || github.event_name == 'pull_request'
-    runs-on: ubuntu-24.04
+    runs-on: ubuntu-22.04  # It has the libraries of MORI's wheel for Python 3.10.
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0  # Tests run the servers of earlier releases.
           persist-credentials: false
-      # Python 3.10 gets the oldest vLLM, and 3.12 gets MORI and the newest.
+      # Python 3.10 gets MORI and the oldest vLLM, and 3.14 gets the newest.
       - uses: actions/setup-python@v6
         with:
           python-version: |
             3.10
-            3.12
+            3.14
       - uses: mamba-org/setup-micromamba@v2  # For actionlint.
       - name: Make room for the environments
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
@@ -48,21 +48,19 @@ jobs:
 
   test-all:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-    runs-on: ubuntu-24.04
+    runs-on: ubuntu-22.04
     timeout-minutes: 350  # It takes up to three hours on two cores. GitHub allows six.
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0
           persist-credentials: false
-      # vLLM's images have Python 3.14. The last one becomes `python3`.
       - uses: actions/setup-python@v6
         with:
           python-version: |
             3.10
             3.14
-            3.12
-      - name: Make room for three environments and all releases of vLLM
+      - name: Make room for the environments and all releases of vLLM
         run: >-
           sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup
           /opt/hostedtoolcache/CodeQL
@@ -73,7 +71,7 @@ jobs:
       - name: Run make test-all
         run: >-
           sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" UMBP_REQUIRE_HOSTS=1
-          PIP_NO_CACHE_DIR=1 make test-all REQUIRE="mori plain newest image"
+          PIP_NO_CACHE_DIR=1 make test-all REQUIRE="mori plain newest"
       - uses: actions/upload-artifact@v5
         if: failure()
         with:

@@ -72,7 +72,7 @@ def test_a_target_runs_on_the_newest_release_unless_it_needs_mori(
 @pytest.mark.parametrize(
     ("host", "minors", "built", "has_newest"),
     [
-        (DEBIAN, (10, 11, 12), 11, True),
+        (DEBIAN, (10, 11, 14), 14, True),
         (UBUNTU, (12,), 12, True),
         (UBUNTU, (10, 12), 12, True),  # `plain` has Python 3.10 there.
         (DEBIAN, (10,), 10, False),
@@ -113,29 +113,9 @@ def test_the_demo_makes_one_environment_and_runs_on_the_newest_that_it_can(
     assert ("with an older vLLM" in capsys.readouterr().err) != has_newest
 
 
-@pytest.mark.parametrize(
-    ("minors", "built", "has_image"),
-    [((11, 12), [11], False), ((11, 14), [11, 14], True), ((14,), [14], True)],
-)
-def test_the_set_up_adds_the_python_of_the_images(minors, built, has_image, tmp_path, monkeypatch):
-    found = {(3, minor): f"/3.{minor}" for minor in minors}
-    folders = []
-    for name, path in (("ROOT", ""), ("ENVS", "envs"), ("LOCK", "lock"), ("PROFILES", "json")):
-        monkeypatch.setattr(layout, name, tmp_path / path)
-    monkeypatch.setattr(setup.uv, "find_interpreters", lambda: found)
-    monkeypatch.setattr(setup, "this_host", lambda: DEBIAN)
-    monkeypatch.setattr(setup.environment, "_build", lambda one, _: folders.append(one.folder.name))
-    monkeypatch.setattr(vllm_release, "prepare", lambda *_: None)
-
-    assert setup.main(["--require", "plain newest image"]) == (0 if has_image else 1)
-
-    assert sorted(folders) == [f"py3.{minor}" for minor in built]
-    assert profiles.read_profiles().get("image") == ("envs/py3.14" if has_image else None)
-
-
 def test_a_release_is_tested_on_the_newest_python_that_umbp_claims():
-    assert profiles.IMAGE_VERSION == PYTHON_LAST
-    assert re.search(r'make test-all REQUIRE=".*\bimage\b', read("CONTRIBUTING.md"))
+    assert profiles.PLAIN_VERSIONS[0] == PYTHON_LAST
+    assert read(".python-version") == f"3.{PYTHON_LAST[1]}\n"
     assert f"Python 3.10 to 3.{PYTHON_LAST[1]} " in read("docs/models.md")
 
 

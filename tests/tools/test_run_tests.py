@@ -16,7 +16,7 @@ from _pytest.mark.expression import Expression
 from old_releases import since
 from selection import NOT_BY_DEFAULT, ONLY_BY_NAME, asks_for
 from setup_env import layout, vllm_release
-from setup_env.runner import IMAGE, PROFILES
+from setup_env.runner import PROFILES
 from suite import parts, results
 from suite.results import Entry
 from suite.summary import NEEDS_MORE, skipped_everywhere, summarize
@@ -24,7 +24,7 @@ from suite.vllm_imports import ROOT, meets_vllm
 
 pytestmark = [pytest.mark.slow, pytest.mark.shared]
 
-FOLDERS = {"mori": "py3.10", "plain": "py3.11", "newest": "py3.11", IMAGE: "py3.14"}
+FOLDERS = {"mori": "py3.10", "plain": "py3.14", "newest": "py3.14"}
 CRASH = """
 import os, pytest, signal
 @pytest.mark.skip(reason="too old")
@@ -192,7 +192,7 @@ def test_an_import_inside_a_function_counts(tmp_path: Path) -> None:
         ("e2e/test_engine_reset.py", "newest mori"),
         (
             "e2e/test_engine_restore.py",
-            "newest mori mori-new oldest older 0.35.0 0.34.0 0.33.0 image",
+            "newest mori mori-new oldest older 0.35.0 0.34.0 0.33.0",
         ),
         ("unit/fsm/test_reset.py", "newest oldest"),
         ("property/test_core_model.py", "newest"),
@@ -206,12 +206,12 @@ def test_a_module_runs_wherever_its_result_can_differ(module, names):
 
 
 def test_the_parts_name_only_tests_that_exist():
-    lists = (parts.NEWEST_ONLY, parts.ON_EVERY_RELEASE, parts.MORI_ON_NEWEST, parts.ON_IMAGE)
+    lists = (parts.NEWEST_ONLY, parts.ON_EVERY_RELEASE, parts.MORI_ON_NEWEST)
     begins = [begin for some in (*lists, parts.ON_OTHER_RELEASES) for begin in some]
     assert [begin for begin in begins if not any(ROOT.glob(f"{begin}*"))] == []
 
 
-@pytest.mark.parametrize(("mori", "plain"), [("py3.10", "py3.11"), ("py3.12", "py3.10")])
+@pytest.mark.parametrize(("mori", "plain"), [("py3.10", "py3.14"), ("py3.12", "py3.10")])
 @pytest.mark.parametrize("of_scope", [parts.of_ci, parts.of_all])
 def test_ci_has_the_oldest_and_the_newest_release_and_only_test_all_has_each(
     mori, plain, of_scope, monkeypatch

@@ -193,13 +193,13 @@ def _found(*minors: int) -> dict[tuple[int, int], str]:
 @pytest.mark.parametrize(
     ("host", "minors", "mori", "plain"),
     [
-        (DEBIAN_12, (10, 11, 12, 13), (10, "vllm-0.31.txt"), (11, "vllm-0.32.txt")),
+        (DEBIAN_12, (10, 11, 12, 13), (10, "vllm-0.31.txt"), (13, "vllm-0.32.txt")),
         (DEBIAN_12, (11,), None, (11, "vllm-0.32.txt")),
-        (DEBIAN_13, (10, 11, 12, 13), (10, "vllm-0.31.txt"), (11, "vllm-0.32.txt")),
+        (DEBIAN_13, (10, 11, 12, 13), (10, "vllm-0.31.txt"), (13, "vllm-0.32.txt")),
         (DEBIAN_13, (12,), None, (12, "vllm-0.32.txt")),
         (DEBIAN_13, (10, 13), (10, "vllm-0.31.txt"), (13, "vllm-0.32.txt")),
         (DEBIAN_13, (13,), None, (13, "vllm-0.32.txt")),
-        (DEBIAN_12, (10, 11, 14), (10, "vllm-0.31.txt"), (11, "vllm-0.32.txt")),
+        (DEBIAN_12, (10, 11, 14, 15), (10, "vllm-0.31.txt"), (14, "vllm-0.32.txt")),
         (DEBIAN_13, (14,), None, (14, "vllm-0.32.txt")),
         (UBUNTU_22, (10,), (10, "vllm-0.31.txt"), None),
         (UBUNTU_24, (12,), (12, "vllm-0.32.txt"), None),
@@ -208,6 +208,7 @@ def _found(*minors: int) -> dict[tuple[int, int], str]:
         (ARM, (10,), None, (10, "vllm-0.31.txt")),
         (MUSL, (12,), None, (12, "vllm-0.32.txt")),
         (DEBIAN_12, (), None, None),
+        (DEBIAN_13, (15,), None, None),
     ],
 )
 def test_each_machine_gets_what_it_can_run(

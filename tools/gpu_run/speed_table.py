@@ -105,13 +105,13 @@ def _under_load(cases: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _with_ample_pool(cases: Mapping[str, Any]) -> Iterator[str]:
-    if not (rows := [(cases[label], label, *rest) for label, *rest in _ROWS if label in cases]):
+    if not (rows := [(cases[row[0]], row) for row in _ROWS if row[0] in cases]):
         return
-    tried = {name for entry, *_ in rows for name in (*entry["samples"], *entry["failed"])}
+    tried = {name for entry, _ in rows for name in (*entry["samples"], *entry["failed"])}
     engines = [name for name in ("none", *PEERS, OURS) if name in tried]
     yield f"| | {' | '.join(_ENGINES.get(one, one) for one in engines)} |"
     yield "| --- " * (1 + len(engines)) + "|"
-    for entry, label, figure, title in rows:
+    for entry, (label, figure, title) in rows:
         cells = [_cell(label, entry, engine, figure) for engine in engines]
         yield f"| {title.format(**entry['load'])} | {' | '.join(cells)} |"
     yield ""

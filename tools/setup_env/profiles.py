@@ -3,8 +3,8 @@
 
 The profile `mori` has vLLM and MORI. The profile `plain` has only vLLM, and uses another Python
 version than `mori`. The profile `newest` uses one of these environments, but imports
-the newest supported vLLM. The profile `image` has that vLLM on the Python of vLLM's images. MORI
-has wheels for only two Python versions, and they do not run on every Linux.
+the newest supported vLLM. MORI has wheels for only two Python versions, and they do not run on
+every Linux.
 """
 
 from __future__ import annotations
@@ -22,9 +22,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from pathlib import Path
 
-# In order of preference. 3.10 comes last, because `mori` usually covers its older vLLM.
-PLAIN_VERSIONS = ((3, 11), (3, 12), (3, 13), (3, 14), (3, 10))
-IMAGE_VERSION = (3, 14)
+# In order of preference. vLLM refuses 3.15, and its images have 3.14.
+PLAIN_VERSIONS = ((3, 14), (3, 13), (3, 12), (3, 11), (3, 10))
 # vLLM 0.32 and later need this Python. `newest` runs on the compiled code of vLLM 0.32.
 OLDEST_FOR_NEWEST = (3, 11)
 
@@ -87,7 +86,6 @@ class Choice(NamedTuple):
     mori_reason: str
     plain: Plan | None
     plain_reason: str
-    image: Plan | None
 
     @property
     def newest(self) -> Plan | None:
@@ -100,7 +98,7 @@ class Choice(NamedTuple):
     @property
     def plans(self) -> list[Plan]:
         """The profiles that this machine can have."""
-        return [plan for plan in (self.mori, self.plain, self.newest, self.image) if plan]
+        return [plan for plan in (self.mori, self.plain, self.newest) if plan]
 
 
 def this_host() -> Host:
@@ -131,12 +129,11 @@ def choose(found: Mapping[tuple[int, int], str], host: Host) -> Choice:
 
 
 def with_plain(found: Mapping[tuple[int, int], str], mori: Plan | None, mori_reason: str) -> Choice:
-    """Adds the profile `plain`, which needs another Python version than `mori`, and `image`."""
-    image = Plan("image", IMAGE_VERSION, found[IMAGE_VERSION]) if IMAGE_VERSION in found else None
+    """Adds the profile `plain`, which needs another Python version than `mori`."""
     for version in PLAIN_VERSIONS:
         if version in found and (mori is None or version != mori.version):
             plain = Plan("plain", version, found[version])
-            return Choice(mori, mori_reason, plain, "", image)
+            return Choice(mori, mori_reason, plain, "")
     if mori is None:
         reason = (
             f"no Python of {_list_versions(PLAIN_VERSIONS)} found on PATH or in pyenv: install one"
@@ -144,7 +141,7 @@ def with_plain(found: Mapping[tuple[int, int], str], mori: Plan | None, mori_rea
     else:
         version_text = _list_versions([mori.version])
         reason = f"the only Python here, {version_text}, has the profile mori, which runs it all"
-    return Choice(mori, mori_reason, None, reason, image)
+    return Choice(mori, mori_reason, None, reason)
 
 
 def _mori_version(found: Mapping[tuple[int, int], str], host: Host) -> tuple[int, int] | None:

@@ -14,8 +14,6 @@ if TYPE_CHECKING:
 
 PROFILES = ("mori", "plain", "newest")
 """In the order of their vLLM's age. Together, they run every test."""
-IMAGE = "image"
-"""Repeats some tests of `newest` on the Python of vLLM's images."""
 
 # Defaults for variables that the caller has not set.
 DEFAULTS = {
@@ -36,7 +34,7 @@ def profile_environment(profile: str, folder: Path, inherited: Mapping[str, str]
     """Returns the environment variables for a profile's programs.
 
     Args:
-        profile: "mori", "plain", "newest" or "image".
+        profile: "mori", "plain" or "newest".
         folder: The profile's virtual environment.
         inherited: The variables to start from.
     """
@@ -58,7 +56,7 @@ def profile_environment(profile: str, folder: Path, inherited: Mapping[str, str]
     else:
         for name in (*MORI_SETTINGS, "UMBP_REQUIRE_HOSTS"):
             result.pop(name, None)
-    if profile in ("newest", IMAGE):
+    if profile == "newest":
         result = in_front(layout.release_folder(vllm_release.pinned()), result)
     return result
 

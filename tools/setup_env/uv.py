@@ -15,7 +15,7 @@ from pathlib import Path
 from setup_env import apt, layout
 from setup_env.console import NETWORK_ADVICE, SetupError, run_logged
 
-VERSION = "0.14.0"
+VERSION = "0.14.1"
 
 _OF_PIP = {
     "index-url": "UV_INDEX_URL",

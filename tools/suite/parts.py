@@ -7,7 +7,7 @@ import os
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from setup_env import layout, vllm_release
-from setup_env.runner import IMAGE, PROFILES, in_front, profile_environment
+from setup_env.runner import PROFILES, in_front, profile_environment
 
 from suite.vllm_imports import meets_vllm
 
@@ -24,17 +24,6 @@ ONE_RESTORE: Final = "tests/e2e/test_engine_restore.py"
 """Its tests share one engine."""
 ON_OTHER_RELEASES: Final = (ONE_RESTORE, "tests/unit/connector/identity/test_secrets.py")
 """The second module expects another namespace of each release."""
-ON_IMAGE: Final = (
-    ONE_RESTORE,
-    "tests/unit/test_",
-    "tests/unit/backends/host/",
-    "tests/unit/backends/sharing/test_shared_faults.py",
-    "tests/unit/backends/test_memory_backend.py",
-    "tests/unit/connector/identity/test_identity.py",
-    "tests/unit/sizing/test_log_formats.py",
-    "tests/unit/testing/test_failed_calls.py",
-)
-"""How the modules for Python 3.14 begin. The unit tests are close to the interpreter."""
 NEWEST_ONLY: Final = (
     # tests/cases runs these situations on the scheduler of every release.
     "tests/e2e/",
@@ -127,8 +116,6 @@ def of_all(folders: Mapping[str, str]) -> list[Part]:
         short = [file for file in of_releases if "/property/" not in file or file == _FINDINGS]
         parts.append(Part(last, newest, repeated, short, last))
         parts += [Part(release, newest, once, ON_OTHER_RELEASES, release) for release in earlier]
-    if IMAGE in folders:
-        parts.append(Part(IMAGE, IMAGE, once, [one for one in files() if one.startswith(ON_IMAGE)]))
     return parts
 
 

@@ -2,6 +2,7 @@
 """``umbp explain`` and ``umbp trace`` read reports as a stream, also if their end is damaged."""
 
 import json
+import sys
 import tracemalloc
 
 import pytest
@@ -68,7 +69,8 @@ def test_a_huge_file_that_is_no_report_is_refused_unread(
     assert str(path) in usage_error(capsys, command[0], *[str(path)] * len(command))
 
 
-@pytest.mark.parametrize("depth", [600, 100_000])
+# The first can be parsed, but not compared. Since 3.12, a comparison needs one frame a level.
+@pytest.mark.parametrize("depth", [600 if sys.version_info < (3, 12) else 1_200, 100_000])
 def test_a_deeply_nested_manifest_is_refused(tmp_path, capsys, depth):
     (path := tmp_path / "a").write_text('{"manifest":' * depth + "1" + "}" * depth)
     assert "is not a manifest" in usage_error(capsys, "explain", str(path), str(path))
