@@ -35,8 +35,7 @@ def vllm(host: Host, _: EnginePlan) -> Finding:
     wanted = f"vLLM {vllm_compat.SUPPORTED}"
     found = host.version_of(*vllm_compat.VLLM_DISTRIBUTIONS)
     if found is None:
-        advice = f"install {wanted} in this environment: {host_python(host)}"
-        return fail("is not installed", advice)
+        return fail("is not installed", f"install {wanted} {_where_to_install(host)}")
     problem = vllm_compat.why_unsupported(found[1])
     if problem is not None:
         level = warn if allows_any_release(host.environment) else fail
@@ -47,12 +46,15 @@ def vllm(host: Host, _: EnginePlan) -> Finding:
     return ok(here)
 
 
-def host_python(host: Host) -> str:
-    """Returns the Python version, or a warning if newer releases of vLLM need a newer Python."""
+def _where_to_install(host: Host) -> str:
+    """Says which environment can have vLLM, whose releases each take only some Pythons."""
+    here = _dotted(host.python)
+    if host.python > PYTHON_LAST:
+        return f"and umbp with Python {_dotted(PYTHON_LAST)}: that vLLM has no build for {here}"
     if host.python < _VLLM_PYTHON:
         newest = _dotted(vllm_compat.OLDEST)
-        return f"the newest vLLM for Python {_dotted(host.python)} is {newest}"
-    return f"Python {_dotted(host.python)}"
+        return f"in this environment: the newest vLLM for Python {here} is {newest}"
+    return f"in this environment: Python {here}"
 
 
 def gpus(host: Host, plan: EnginePlan) -> Finding:

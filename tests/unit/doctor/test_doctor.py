@@ -138,9 +138,17 @@ def test_a_umbp_that_is_only_on_the_path_has_no_plugin(host, monkeypatch):
     assert_found(found("plugin", host, TRANSFER), "fail", "install umbp with pip")
 
 
-def test_missing_vllm_names_what_an_old_python_can_have(host: FakeHost) -> None:
-    host.versions, host.python = {}, (3, 10)
-    assert_found(found("vLLM", host), "fail", "the newest vLLM for Python 3.10 is 0.31")
+@pytest.mark.parametrize(
+    ("minor", "said"),
+    [
+        (10, "the newest vLLM for Python 3.10 is 0.31"),
+        (14, "in this environment: Python 3.14"),
+        (15, "and umbp with Python 3.14: that vLLM has no build for 3.15"),
+    ],
+)
+def test_missing_vllm_names_what_this_python_can_have(host: FakeHost, minor, said) -> None:
+    host.versions, host.python = {}, (3, minor)
+    assert_found(found("vLLM", host), "fail", said)
 
 
 def test_the_supported_range_is_that_of_the_package() -> None:
