@@ -19,6 +19,7 @@ umbp prevents a deadlock. In every state:
 
 import enum
 import io
+import itertools
 import pickle
 from types import SimpleNamespace
 
@@ -626,6 +627,7 @@ class AdmissionSpace:
             file = io.BytesIO()
             pickler = pickle.Pickler(file)
             pickler.dispatch_table = dict.fromkeys(_SHARED, lambda one: (_shared, (type(one),)))
+            pickler.dispatch_table[itertools.count] = lambda one: (itertools.count, (next(one),))
             pickler.dump(world)
             self._worlds[key] = file.getvalue(), list(world.actions())
             self.waits.update(one.wait for one in world.core.requests.values())
