@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from umbp.backends.base import Prefix, PrefixUse
+from umbp.backends.cache.columns import FEW
 from umbp.backends.cache.policies import priority
 from umbp.backends.cache.policies.base import ABSENT, Access
 from umbp.backends.cache.policies.priority import PriorityPolicy
@@ -98,10 +99,11 @@ def test_a_shared_block_keeps_its_highest_priority():
     assert list(policy.victims()) == [2, 1, 0]
 
 
-def test_a_slot_may_come_twice_in_a_store():
-    policy = PriorityPolicy(2)
-    store(policy, [0, 1, 0])
-    assert sorted(itertools.islice(policy.victims(), 9)) == [0, 1]
+@pytest.mark.parametrize("count", [2, FEW], ids=["a list", "an array"])
+def test_a_slot_may_come_twice_in_a_store(count):
+    policy = PriorityPolicy(count)
+    store(policy, [*range(count), 0])
+    assert sorted(itertools.islice(policy.victims(), 9 * count)) == list(range(count))
 
 
 def test_long_stores_of_a_running_prompt_go_from_their_end():
