@@ -627,6 +627,7 @@ class AdmissionSpace:
             file = io.BytesIO()
             pickler = pickle.Pickler(file)
             pickler.dispatch_table = dict.fromkeys(_SHARED, lambda one: (_shared, (type(one),)))
+            # Python 3.14 pickles no counter. The copy begins with the number that this one gives.
             pickler.dispatch_table[itertools.count] = lambda one: (itertools.count, (next(one),))
             pickler.dump(world)
             self._worlds[key] = file.getvalue(), list(world.actions())
