@@ -434,7 +434,7 @@ MUTANTS: Final = (
         "soak: a load behind a failed one caches its blocks again",
         "taken |= own",
         "pass",
-        (f"{FAILED_STEPS}::test_only_one_request_caches_the_blocks_of_a_failed_load_again",),
+        _pasted("a_load_may_begin_behind_the_blocks_of_a_load_that_then_fails"),
     ),
     Mutant(
         "soak: a sequence slot counts as idle although the step is full",

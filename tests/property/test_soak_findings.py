@@ -409,26 +409,16 @@ def test_vllm_alone_takes_over_a_preempted_request_with_a_part_of_its_answer():
 def test_a_load_may_begin_behind_the_blocks_of_a_load_that_then_fails():
     scenario = Scenario(
         options=EngineOptions(
-            pp_size=2,
-            num_blocks=33,
-            lookup_async=True,
-            max_pinned_percent=25,
-            sibling=Sibling(is_first=True, load_async=False),
-            has_priorities=True,
-            chunk_tokens=4,
-            max_loras=1,
+            num_blocks=64,
+            step_tokens=128,
+            sibling=Sibling(is_first=True, load_async=False, fail_percent=100),
         ),
-        adapters=1,
-        features=(
-            "reused_ids split_steps forgetting partial_restores endless_clients one_token_answers "
-            "some_unstored"
-        ),
-        seed=955026000497,
+        features="forgetting",
+        seed=699,
         actions=(
-            "add:1036719 add:209812 step:496256 step:115168 add:930839 step:1027469 restore:917575 "
-            "add:457294 step:880938 forget:979696 restore_rest:525152 restore:812881 add:289617 "
-            "forget:815797 reuse_id:674567 schedule:936277 restore:916190 step:153570 "
-            "forget:594889 add:760186 clients:619020 add:419551 add:19975"
+            "add:1014233 step:844310 add:663809 add:564325 add:398250 step:152126 add:930247 "
+            "add:549420 step:924175 add:840446 restore:832585 add:575824 add:247604 add:362153 "
+            "add:199713"
         ),
     )
     check(scenario)
