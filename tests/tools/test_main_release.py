@@ -113,6 +113,20 @@ def test_the_demo_makes_one_environment_and_runs_on_the_newest_that_it_can(
     assert ("with an older vLLM" in capsys.readouterr().err) != has_newest
 
 
+@pytest.mark.parametrize(("required", "status"), [("plain newest", 0), ("mori newest", 1)])
+def test_the_set_up_fails_only_without_a_required_profile(required, status, tmp_path, monkeypatch):
+    for name, path in (("ROOT", ""), ("ENVS", "envs"), ("LOCK", "lock"), ("PROFILES", "json")):
+        monkeypatch.setattr(layout, name, tmp_path / path)
+    monkeypatch.setattr(setup.uv, "find_interpreters", lambda: {(3, 11): "/3.11", (3, 14): "/3.14"})
+    monkeypatch.setattr(setup, "this_host", lambda: DEBIAN)
+    monkeypatch.setattr(setup.environment, "_build", lambda *_: None)
+    monkeypatch.setattr(vllm_release, "prepare", lambda *_: None)
+
+    assert setup.main(["--require", required]) == status
+
+    assert profiles.read_profiles() == {"plain": "envs/py3.14", "newest": "envs/py3.14"}
+
+
 def test_a_release_is_tested_on_the_newest_python_that_umbp_claims():
     assert profiles.PLAIN_VERSIONS[0] == PYTHON_LAST
     assert read(".python-version") == f"3.{PYTHON_LAST[1]}\n"
