@@ -59,6 +59,7 @@ class Host:
         self.name, self.disk = f"umbp-{kind}.service", folder / "host"
         folders = (Path(sys.base_prefix), Path(sys.prefix), ROOT, ROOT / ".envs")
         shown = {str(one.resolve()) for one in folders if one.exists()}
+        shown.add(sys.base_prefix)  # The environment names it so, also if it is a link.
         self._shown = sorted(one for one in shown if not Path(one).is_relative_to("/usr"))
         for name in ("root", "host/units", "files/etc", "files/opt/vllm/bin"):
             (folder / name).mkdir(parents=True)
