@@ -10,6 +10,7 @@ from engine import BLOCK_TOKENS, EngineSettings, full_blocks
 from model_changes import answer_with_adapter
 from old_releases import computed_kv
 from older_cpu import WITHOUT_BF16
+from older_python import AS_ON_3_11
 
 from umbp.backends.cache.disk import formats
 from umbp.keys import NAMESPACE_BYTES, PREFIX_BYTES
@@ -56,7 +57,7 @@ def served(request, engines, tmp_path_factory):
         EngineSettings(
             options=options | {"report_dir": str(folder / "reports")},
             arguments={"enable_lora": True, "dtype": "bfloat16"},
-            environment=WITHOUT_BF16,
+            environment=WITHOUT_BF16 | AS_ON_3_11,
         )
     )
     tokens, restored = engine.run(answer_with_adapter, asked["prompt"], folder / "adapter", 7)

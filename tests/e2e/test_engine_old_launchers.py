@@ -10,6 +10,7 @@ import served
 from engine import ENVIRONMENT, full_blocks
 from old_releases import computed_kv
 from older_cpu import WITHOUT_BF16
+from older_python import AS_ON_3_11
 from random_model import make_model
 from tiny_models import CONFIGS
 
@@ -54,7 +55,7 @@ def write_model(folder):
 def answer_with_llm(_, model, arguments, prompts):
     from vllm import LLM, SamplingParams
 
-    os.environ.update(WITHOUT_BF16, VLLM_ENABLE_V1_MULTIPROCESSING="0")
+    os.environ.update(WITHOUT_BF16 | AS_ON_3_11, VLLM_ENABLE_V1_MULTIPROCESSING="0")
     llm = LLM(str(write_model(model)), **arguments)
     sampling = SamplingParams(temperature=0, max_tokens=6, ignore_eos=True, detokenize=False)
     outputs = [llm.generate({"prompt_token_ids": one}, sampling, use_tqdm=False) for one in prompts]
@@ -83,7 +84,7 @@ def test_a_server_restores_what_all_launchers_stored(launcher, backend, tmp_path
     old = disk.engines[launcher]
     flags = {name.replace("_", "-"): value for name, value in disk.arguments.items()}
     flags |= {"kv-transfer-config": disk.transfer, "worker-extension-cls": ""}
-    environment = ENVIRONMENT | WITHOUT_BF16 | old["variables"]
+    environment = ENVIRONMENT | WITHOUT_BF16 | AS_ON_3_11 | old["variables"]
     row = served.Row(model=write_model, flags=flags, environment=environment)
     with served.running(row, tmp_path) as server:
         disk.check([server.answer(prompt, 6) for prompt in disk.prompts])

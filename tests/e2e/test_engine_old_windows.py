@@ -8,6 +8,7 @@ import pytest
 from engine import BLOCK_TOKENS, Answer, EngineSettings
 from old_releases import computed_kv
 from older_cpu import WITHOUT_BF16
+from older_python import AS_ON_3_11
 from random_model import make_model
 
 pytestmark = pytest.mark.xslow
@@ -47,7 +48,9 @@ def upgraded(engines, folder, described):
         "report_dir": str(folder / "reports"),
     }
     settings = EngineSettings(
-        options=options, arguments={"model": str(folder / "model")}, environment=WITHOUT_BF16
+        options=options,
+        arguments={"model": str(folder / "model")},
+        environment=WITHOUT_BF16 | AS_ON_3_11,
     )
     engine = engines.process()
     engine.run(write_model, folder / "model", described["model"])

@@ -14,6 +14,7 @@ from importlib.machinery import PathFinder
 
 import lean_imports
 import older_cpu
+import older_python
 
 YOUNG_OBJECTS_MAX = 100_000
 """With Python's 700, a fifth of the time for importing vLLM goes to garbage collection."""
@@ -54,6 +55,7 @@ _LOADERS = {
     "torch.cpu": older_cpu.load_with_switch,
     "torch._library.utils": lean_imports.load_without_source_lookups,
     "transformers.utils.import_utils": lean_imports.load_with_kept_results,
+    "umbp.connector.identity.files": older_python.load_with_switch,
 }
 
 

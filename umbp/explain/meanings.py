@@ -98,7 +98,7 @@ MEANINGS: Final = {
     ),
     "code": Meaning(
         "fingerprint of the source code of all layers",
-        "run the same vLLM, PyTorch, plugins and remote code",
+        "run the same Python, vLLM, PyTorch, plugins and remote code",
     ),
     "patches": Meaning(
         "fingerprint of the hooks and functions of a plugin or a program",
