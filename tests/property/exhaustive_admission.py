@@ -569,7 +569,7 @@ class World:
             return (
                 *(one.request_id, one.status, one.num_computed_tokens, len(one.table)),
                 *(one.has_wanted_room, one.outcome, own.state, own.wait, own.keeps_turn),
-                *(own.is_parked, lease(own.load), lease(own.joined), own.offered_free_blocks),
+                *(own.is_parked, lease(own.load), lease(own.joined.load), own.offered_free_blocks),
                 *(own.skips_lookups, own.skips_stores, own.planned_tokens, own.epoch),
                 *(own.local_tokens, own.hit_end_tokens, own in with_holds),
                 not one.table and (own.answered_s < now_s, own.wait_deadline_s < now_s),

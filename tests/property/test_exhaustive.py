@@ -138,7 +138,7 @@ REQUEST_FIELDS = (
     "request_id source generation epoch state deadline_s wake_s local_tokens question_id "
     "hit_end_tokens hit load_begin_tokens answered_s load_job_id skips_lookups skips_stores "
     "planned_tokens store_end_tokens open_leases postponed_stores wait wait_deadline_s is_new "
-    "adapter keeps_turn is_parked load reserved_blocks joined joined_tokens object_pin "
+    "adapter keeps_turn is_parked load joined object_pin "
     "offered_free_blocks is_asked_again asked_blocks lookup_extra_s priority lost_tokens"
 )
 LEASE_FIELDS = (
@@ -146,7 +146,7 @@ LEASE_FIELDS = (
     "ranks_stalled ranks_arriving pins_blocks synchronous failed attempted failed_after_success "
     "state "
     # A refill differs from a store of free blocks only in a counter, so the codec merges them.
-    "deadline_s wake_s is_refill refill_source object_pin is_orphan "
+    "deadline_s wake_s is_refill refill_source object_pin is_orphan reserved_blocks "
     # Only ``Steps`` reads these, and the simulator searches it.
     "step delivered_s"
 )

@@ -12,7 +12,7 @@ from umbp.fsm import commands, events
 from umbp.fsm.commands import NotePhase, Phase
 from umbp.fsm.lease import LoadMode, TransferLease
 from umbp.fsm.limits import PATIENCE_S
-from umbp.fsm.request import ObjectPin, RequestContext, Wait
+from umbp.fsm.request import NOT_JOINED, Joined, ObjectPin, RequestContext, Wait
 from umbp.fsm.waits import SKIPS_MAX, WAITS, is_coming, wait_of
 
 if TYPE_CHECKING:
@@ -88,9 +88,8 @@ def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, w
     if wait is not request.wait and row.limit is not None:
         request.wait_deadline_s = core.now_s + getattr(core.limits, row.limit)
     request.wait = wait
-    if wait is _SHARED_LOAD and not is_coming(request.joined):
-        request.joined = core.parked_loads.get(facts.shared_job_id)
-        request.joined_tokens = facts.local_tokens
+    if wait is _SHARED_LOAD and not is_coming(request.joined.load):
+        request.joined = Joined(core.parked_loads.get(facts.shared_job_id), facts.local_tokens)
         core.counters.loads_shared += 1
     elif wait is _LOOKUP_LIMIT:
         core.counters.lookups_put_off += 1
@@ -142,7 +141,8 @@ def grant_blocks(core: "Core", request: RequestContext, _: object = None) -> Non
 def leave_queue(core: "Core", request: RequestContext) -> None:
     """Ends a request's wait and its reservation of free blocks."""
     _end_reservation(core, request)
-    request.wait = request.joined = request.object_pin = None
+    request.wait = request.object_pin = None
+    request.joined = NOT_JOINED
     request.is_parked = False
     request.offered_free_blocks = -1
     core.queue.way.until_s.pop(request, None)
@@ -159,7 +159,7 @@ def reserve(core: "Core", request: RequestContext, load: TransferLease, blocks: 
     """Lets a request wait for its load, and reserves the ``blocks`` that it then needs to start."""
     request.wait, request.is_parked = Wait.LOAD, True
     request.wait_deadline_s = core.now_s + PATIENCE_S
-    request.load, request.reserved_blocks = load, blocks
+    request.load, load.reserved_blocks = load, blocks
     core.parked_loads[load.job_id] = load
     core.reserved_blocks += blocks
 
@@ -170,7 +170,7 @@ def _end_reservation(core: "Core", request: RequestContext) -> None:
     if request.load is not None:
         del core.parked_loads[request.load.job_id]
         core.reserved_blocks -= request.reserved_blocks
-        request.load, request.reserved_blocks = None, 0
+        request.load = None
 
 
 def may_pin(request: RequestContext, free_blocks: int) -> bool:

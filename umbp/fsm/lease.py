@@ -130,6 +130,9 @@ class TransferLease(Timed):
     is_refill: bool = False  # It stores blocks again that the pool has lost.
     refill_source: Any = None  # The engine's request object whose prefix a refill stores.
 
+    # ---- The free blocks that its parked request then needs to start. ``admission`` writes it.
+    reserved_blocks: int = 0
+
     # ---- Its way to the workers. ``Steps`` writes these.
     step: int = 0  # The last step that may write the blocks of a store.
     delivered_s: float = math.inf  # When the workers had certainly received it.

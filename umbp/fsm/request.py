@@ -3,7 +3,7 @@
 
 import enum
 import math
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import attrs
 
@@ -108,6 +108,16 @@ class BatchShare:
     lacks_lora_slot: bool
 
 
+class Joined(NamedTuple):
+    """Another request's load that a request has waited for."""
+
+    load: "TransferLease | None"
+    local_tokens: int  # Tokens in the engine's own cache when that wait began.
+
+
+NOT_JOINED: Final = Joined(None, 0)
+
+
 @attrs.define(eq=False, weakref_slot=False)
 class RequestContext(Timed):
     """Everything that the core knows about one request.
@@ -170,13 +180,11 @@ class RequestContext(Timed):
     # ---- The wait, and the last offer to the engine. ``admission`` writes these.
     lost_tokens: int = 0  # Tokens after its hit that have had KV, if they are many.
     wait_deadline_s: float = math.inf  # When ``wait`` is overdue, or a load counts as slow.
-    joined: "TransferLease | None" = None  # Another request's load that it has waited for.
-    joined_tokens: int = 0  # Tokens in the engine's own cache when that wait began.
+    joined: Joined = NOT_JOINED
     load_begin_tokens: int = 0  # Where the engine's own hit ended at the last offer.
     offered_free_blocks: int = -1  # The most blocks that were free when the engine took no offer.
     object_pin: ObjectPin | None = None  # If the last offer was an ``in_step`` load.
     load: "TransferLease | None" = None  # The one that it is parked for, also after that has ended.
-    reserved_blocks: int = 0  # The free blocks that it needs to start after that load.
 
     # ---- Its transfers. ``effects`` and ``Core`` write these.
     load_job_id: int | None = None  # Of the load that this generation waits for.
@@ -184,6 +192,11 @@ class RequestContext(Timed):
     store_end_tokens: int = 0  # umbp may store only the tokens before this position.
     open_leases: int = 0  # Its open transfers, also those of earlier generations.
     postponed_stores: int = 0  # How many of ``Core.postponed`` are its own.
+
+    @property
+    def reserved_blocks(self) -> int:
+        """The free blocks that it needs to start after the load that it is parked for."""
+        return 0 if self.load is None else self.load.reserved_blocks
 
     @property
     def is_admitted(self) -> bool:

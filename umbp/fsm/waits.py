@@ -140,11 +140,11 @@ def _shares_load(
     _: "Core", request: RequestContext, facts: AdmissionAsked, hit: int | None
 ) -> bool:
     """Returns whether a request with a hit should wait for another one's load of that prefix."""
-    joined = request.joined
+    joined, joined_tokens = request.joined
     if not hit or is_coming(joined):
         return bool(hit)
     # After a wait that brought nothing, requests must not queue up behind each other again.
-    may_join = joined is None or joined.is_orphan or facts.local_tokens > request.joined_tokens
+    may_join = joined is None or joined.is_orphan or facts.local_tokens > joined_tokens
     may_join |= facts.joined_is_gone
     return may_join and bool(facts.shared_job_id)
 

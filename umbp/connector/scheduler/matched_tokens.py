@@ -171,7 +171,7 @@ class TokenMatcher:
         asked.shared_job_id = facts.shared_load(
             self._driver.core, self._rules, context, asked.local_tokens, reuses=reuses
         )
-        asked.joined_is_gone = bool(asked.shared_job_id) and facts.is_gone(context.joined)
+        asked.joined_is_gone = bool(asked.shared_job_id) and facts.is_gone(context.joined.load)
 
     def _batch(self, inquiry: Inquiry) -> None:
         """Writes into ``inquiry`` the sequence slots, LoRA slots and blocks that other loads take.
