@@ -20,15 +20,24 @@ pytestmark = [
 ]
 
 EVENT_PORTS = {port: port + 1000 for port in ENGINE_PORTS}
+REPLAY_PORTS = {port: port + 2000 for port in ENGINE_PORTS}
+WHOLE_HASHES = {"VLLM_KV_EVENTS_USE_INT_BLOCK_HASHES": "0"}
+"""The router computes the hashes itself, and follows only events with whole ones of sha256_cbor."""
 
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory):
     with Fleet(tmp_path_factory.mktemp("vllm-router")) as fleet:
         serve = ("-m", "vllm.entrypoints.cli.main", "serve", fleet.model, "--host", "127.0.0.1")
-        for port, events in EVENT_PORTS.items():
-            flags = ["--enable-prompt-tokens-details", *engine_flags(endpoint=f"tcp://*:{events}")]
-            fleet.start(f"engine{port}", *serve, "--port", port, *flags)
+        for port in ENGINE_PORTS:
+            flags = engine_flags(
+                endpoint=f"tcp://*:{EVENT_PORTS[port]}",
+                replay_endpoint=f"tcp://*:{REPLAY_PORTS[port]}",
+                buffer_steps=1,
+                topic=f"engine{port}",
+            )
+            flags += ["--enable-prompt-tokens-details", "--prefix-caching-hash-algo", "sha256_cbor"]
+            fleet.start(f"engine{port}", *serve, "--port", port, *flags, **WHOLE_HASHES)
         for port in ENGINE_PORTS:
             fleet.until_it_answers(port)
         start_router(fleet)
@@ -36,12 +45,15 @@ def fleet(tmp_path_factory):
 
 
 def start_router(fleet):
-    """The router gets no replay of earlier events."""
-    urls = {f"http://127.0.0.1:{port}": events for port, events in EVENT_PORTS.items()}
+    """The router gets a replay of only the last step's events."""
+    urls = {f"http://127.0.0.1:{port}": port for port in ENGINE_PORTS}
     flags = ["--host", "127.0.0.1", "--port", ROUTER_PORT, "--policy", "kv_aware"]
     flags += ["--worker-urls", *urls]
     flags += ["--kv-event-model", MODEL_NAME, "--kv-event-block-size", BLOCK_TOKENS]
-    flags += [f"--kv-event-source={url}=tcp://127.0.0.1:{port}" for url, port in urls.items()]
+    for url, port in urls.items():
+        flags.append(f"--kv-event-source={url}=tcp://127.0.0.1:{EVENT_PORTS[port]}")
+        flags.append(f"--kv-event-replay-source={url}=tcp://127.0.0.1:{REPLAY_PORTS[port]}")
+        flags.append(f"--kv-event-topic={url}=engine{port}")
     fleet.start("router", "-m", "vllm_router.launch_router", *flags)
     fleet.until_it_answers(ROUTER_PORT, "/v1/models", MODEL_NAME)
     fleet.until(lambda: follows_vllms_events(fleet, ENGINE_PORTS))
