@@ -27,7 +27,17 @@ needs_lmcache = pytest.mark.skipif(
 )
 
 
-def computed_shares(folder, options, pause_s=0):
+IN_ORDER = """
+import functools, runpy
+from benchmarks.hits.connectors import CONNECTORS
+name = "umbp-embedded"
+CONNECTORS[name] = functools.partial(CONNECTORS[name], lost_prefix_wait_percent=0)
+runpy.run_module("benchmarks.hits.main", run_name="__main__")
+"""
+"""Starts the clock without the wait for lost prefixes, which lets few agents get most hits."""
+
+
+def computed_shares(folder, options, pause_s=0, program=(BENCHMARKS / "hits",)):
     """Runs the clock with agents who repeat their prompts. A GPU holds two of them.
 
     Each run has a process of its own, because MORI reads its variables only once.
@@ -37,7 +47,7 @@ def computed_shares(folder, options, pause_s=0):
     trace, path = folder / "trace.csv", folder / "runs.json"
     trace.write_text("stream,time_s,duration_s,input,output,back,shared\n" + "".join(rows))
     options += " --clock --seeds 1 --gpu-tokens 49152 --warm-up 15 --seconds 5"
-    command = [sys.executable, BENCHMARKS / "hits", trace, "--json", path, *options.split()]
+    command = [sys.executable, *program, trace, "--json", path, *options.split()]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert "turns/min" in done.stdout, done.stderr
     runs = results.read(path)
@@ -54,7 +64,8 @@ def test_a_pool_of_mori_hits_only_while_it_holds_the_agents(tmp_path, names, lea
     """A pool of 1 holds 30 % of the prompts, which umbp can hit. A pool of 2 would hold 60 %."""
     if "store" in names and vllm_is_before(0, 36):
         pytest.skip("the clock runs UMBPStoreConnector with vLLM 0.36")
-    shares = computed_shares(tmp_path, f"--agents 8 --pools 1 8 --connectors {names}")
+    options = f"--agents 8 --pools 1 8 --connectors {names}"
+    shares = computed_shares(tmp_path, options, program=("-c", IN_ORDER))
     for name in names.split():
         assert shares[name, 8] < 0.25 < least < shares[name, 1]
 
