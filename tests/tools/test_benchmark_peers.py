@@ -48,7 +48,9 @@ def computed_shares(folder, options, pause_s=0, program=(BENCHMARKS / "hits",)):
     trace.write_text("stream,time_s,duration_s,input,output,back,shared\n" + "".join(rows))
     options += " --clock --seeds 1 --gpu-tokens 49152 --warm-up 15 --seconds 5"
     command = [sys.executable, *program, trace, "--json", path, *options.split()]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        command, cwd=BENCHMARKS.parent, capture_output=True, text=True, check=False
+    )
     assert "turns/min" in done.stdout, done.stderr
     runs = results.read(path)
     assert not any(one.notes["failed_loads"] for one in runs.values())
