@@ -10,13 +10,17 @@ from shared_rig import Host
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from waiting import PATIENCE_S, until
 
+from lab.releases import vllm_is_before
 from umbp.backends import epoch_file, shared_epoch
 from umbp.backends.base import TransferJob, TransferPart
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.connector.connector import UMBPConnector
 from umbp.connector.identity import engine, stored
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(vllm_is_before(0, 32), reason="on vLLM 0.31, KV from before 0.15 is a miss"),
+]
 
 LLM = {}
 SERVE = {"VLLM_USE_RUST_FRONTEND": "0"}

@@ -10,6 +10,7 @@ from soak.promises import GivingWayEnds
 from soak.runner import WATCHERS
 from soak.scenario import Scenario
 
+from lab.releases import hybrid_may_run_ahead
 from lab.sim.adapters import adapter_request
 from lab.sim.memory import PAGE_BYTES
 from lab.sim.models import EngineOptions, ModelKind
@@ -67,6 +68,8 @@ def serve(**options):
     ids=str,
 )
 def test_all_agents_are_served_although_some_give_way(options):
+    if options.get("kind") is ModelKind.HYBRID and not hybrid_may_run_ahead():
+        pytest.skip("umbp refuses this set-up on this vLLM")
     assert serve(**options)
 
 

@@ -65,7 +65,7 @@ class NoRecordLeft(Watcher):
 def test_in_random_scenarios(watcher):
     scenarios = (draw(seed, is_quick=True, actions=30, features=FEATURES) for seed in range(24))
     outcomes = [run(one, watchers=[watcher]) for one in scenarios]
-    assert sum(one.judged[watcher.promise] for one in outcomes) > 50
+    assert sum(one.judged.get(watcher.promise, 0) for one in outcomes) > 50
 
 
 @pytest.mark.parametrize("is_deferred", [False, True])
