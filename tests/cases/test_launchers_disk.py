@@ -17,10 +17,10 @@ from umbp.backends.cache.disk.folder import open_folder
 from umbp.connector.connector import UMBPConnector
 from umbp.connector.identity import engine, stored
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(vllm_is_before(0, 32), reason="on vLLM 0.31, KV from before 0.15 is a miss"),
-]
+pytestmark = pytest.mark.slow
+restores_old_kv = pytest.mark.skipif(
+    vllm_is_before(0, 32), reason="on vLLM 0.31, KV from before 0.15 is a miss"
+)
 
 LLM = {}
 SERVE = {"VLLM_USE_RUST_FRONTEND": "0"}
@@ -101,6 +101,7 @@ def fill(start, *launchers, **options):
             old.store(number)
 
 
+@restores_old_kv
 def test_each_launcher_finds_the_kv_of_all_equal_ones(start):
     fill(start, LLM, SERVE, SPELLED, OTHER)
     for variables in (LLM, SERVE, SPELLED):
@@ -118,6 +119,7 @@ def test_the_start_line_names_only_what_separates(start):
         assert new.identity.summary.endswith("differs in environment.VLLM_FLOAT32_MATMUL_PRECISION")
 
 
+@restores_old_kv
 def test_a_launcher_keeps_its_own_kv_however_many_others_there_are(start):
     launchers = [{"VLLM_MAX_STOP_STRINGS": str(count)} for count in (5, 6, 7, 8, 9, 123457)]
     fill(start, *launchers)
@@ -128,6 +130,7 @@ def test_a_launcher_keeps_its_own_kv_however_many_others_there_are(start):
 
 @pytest.mark.parametrize("backend", ["memory", "shared"])
 @pytest.mark.parametrize("was_reset", [[LLM], [SERVE], [LLM, SERVE]], ids=str)
+@restores_old_kv
 def test_a_reset_of_0_9_holds_for_its_launcher_alone(start, host, backend, was_reset):
     fill(start, LLM, SERVE)
     wanted = {1, 2}
@@ -153,6 +156,7 @@ def test_a_reset_ends_the_kv_of_all_launchers_for_good(start):
         assert new.found() == {3}
 
 
+@restores_old_kv
 def test_a_server_has_the_earlier_kv_of_each_of_its_models(start, host):
     fill(start, SERVE, key_namespace="a")
     fill(start, SPELLED, SERVE, key_namespace="b")
