@@ -16,7 +16,9 @@ def test_random_salts_and_epochs_leave_the_digest_equal():
 
 
 def test_other_priorities_change_the_digest(monkeypatch):
-    scenario, observe = draw(3, is_quick=True), RetentionPolicy.observe
+    # A seed's scenario depends on vLLM's release, and may have no request.
+    drawn = (draw(seed, is_quick=True) for seed in range(3, 20))
+    scenario, observe = next(one for one in drawn if run(one).requests), RetentionPolicy.observe
     before = run(scenario)
     monkeypatch.setattr(RetentionPolicy, "observe", lambda *given: observe(*given) - 1)
     after = run(scenario)
