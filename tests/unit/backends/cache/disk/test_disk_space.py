@@ -55,7 +55,11 @@ def test_ranks_fill_the_volume_evenly_up_to_its_free_share(tmp_path, volume, cou
         assert {one.state for one in rigs} == {"ok"}
 
 
-def test_a_second_engine_gets_room_on_a_volume_that_the_first_has_filled(tmp_path, volume):
+def test_a_second_engine_gets_room_on_a_volume_that_the_first_has_filled(
+    tmp_path, volume, monkeypatch
+):
+    # If the second writes while the first shrinks, the first seems to shrink in vain, and pauses.
+    monkeypatch.setattr(space, "_GRACE_S", writer.ROUND_S)
     with open_rig(tmp_path / "a") as first, open_rig(tmp_path / "b") as second:
         for number in range(30):
             first.write(prompt(number))
