@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """Remembers which prefixes the engines of a pool have served, also after the pool has lost them.
 
-The history keeps *samples*: a few block hashes of each request. It only feeds metrics and the
-lookup log, so it needs no lock, and a lost or wrong sample costs no hit. Engines of several
-releases share it: to change its layout, give it another size.
+The history keeps *samples*: a few block hashes of each request. It feeds metrics, the lookup log
+and the wait for lost prefixes. A lost or wrong sample changes no answer, so it needs no lock.
+Engines of several releases share it: to change its layout, give it another size.
 """
 
 import contextlib
