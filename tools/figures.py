@@ -42,6 +42,7 @@ _ON_A_GPU: Final = (
 )
 CONTENDERS: Final = {
     "umbp": "umbp, `memory`",
+    "umbp-batch": "umbp, `memory`, for batch jobs",
     "umbp-shared": "umbp, `shared`",
     "umbp-embedded": "umbp, `embedded`",
     "lmcache": "LMCache",

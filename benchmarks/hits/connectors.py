@@ -174,6 +174,7 @@ CONNECTORS: Final[dict[str, Callable[..., Counted]]] = {
     "umbp": Umbp,
     "umbp-lru": partial(Umbp, eviction_policy="lru"),
     "umbp-lazy": partial(Umbp, lazy_offload=True),
+    "umbp-batch": partial(Umbp, lost_prefix_wait_percent=300),
     "umbp-plain": _Plain,
     # With the watermarks that a pool of real size has.
     "umbp-embedded": partial(Umbp, backend="embedded", high_watermark=0.99, low_watermark=0.98),

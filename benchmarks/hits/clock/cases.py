@@ -11,7 +11,7 @@ from benchmarks.hits.balancers import BLIND, STICKY
 from umbp.errors import ConfigError
 
 EMBEDDED: Final = "umbp-embedded"
-OURS: Final = ("umbp", "umbp-shared", "umbp-plain", EMBEDDED, "umbp-lru", "umbp-lazy")
+OURS: Final = ("umbp", "umbp-shared", "umbp-plain", EMBEDDED, "umbp-lru", "umbp-lazy", "umbp-batch")
 PEERS: Final = ("simple", "offloading")
 """vLLM's connectors that need no other package, with their defaults."""
 WITH_DEFAULTS: Final = (*PEERS, "lmcache", "store")
