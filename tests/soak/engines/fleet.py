@@ -250,7 +250,7 @@ class Fleet:
         self._in_memory.clear()  # The pool's memory may lack a part that only the disk had.
         self._writes_all = False
         time.sleep(_SILENCE_S)
-        self._check_after_maintenance()
+        self._check_after_maintenance(misses_disk=not self._launcher.volume.SHOWS_DELETION)
         self._end_everything()
         shutil.rmtree(path, ignore_errors=True)
         shutil.move(backup, path)
@@ -270,7 +270,7 @@ class Fleet:
         self.recall()
         self._ask_again(known)
 
-    def _check_after_maintenance(self) -> None:
+    def _check_after_maintenance(self, *, misses_disk: bool = False) -> None:
         """A new engine and the old ones must find each other's KV, and follow the same resets."""
         self._take_over()
         old = self._engines.pop(self._chance.randrange(len(self._engines)))
@@ -278,7 +278,7 @@ class Fleet:
         self._start(old.weights if self._sharing([old]) else 0)
         self._wait_for_hits(self._engines)
         self.recall()
-        self._reset(self._chance.choice((self._engines[0], self._engines[-1])))
+        self._reset(self._chance.choice((self._engines[0], self._engines[-1])), misses_disk)
         self._tally.counts["times that all engines had to share after maintenance"] += 1
 
     def _end_everything(self) -> None:
@@ -382,9 +382,16 @@ class Fleet:
             session.ask(requests)
             session.settle()
 
-    def _reset(self, session: Session) -> None:
-        """Equal engines must then find nothing, not even in their own cache."""
-        session.reset(connector=True)
+    def _reset(self, session: Session, misses_disk: bool = False) -> None:
+        """Equal engines must then find nothing, not even in their own cache.
+
+        That also holds if the reset ``misses_disk``, and so reports a failure.
+        """
+        if misses_disk:
+            session.empty_gpu()
+            session.engine.reset(connector=True)
+        else:
+            session.reset(connector=True)
         if not self._sharing([session]):
             session.promises.reset(session.weights)
             self._forget(0, 1)

@@ -26,6 +26,8 @@ class Volume:
     """
 
     NAME = "an imitation in the engines' calls of module os, because bindfs cannot mount"
+    SHOWS_DELETION = True
+    """Whether a server can tell a deleted folder from one that was moved, and may come back."""
 
     def __init__(self, folder: Path) -> None:
         self.path = self._files = folder / "volume"
@@ -66,6 +68,7 @@ class FuseVolume(Volume):
     """A mount of bindfs. It stalls while the daemon is stopped, and fails when that is killed."""
 
     NAME = "a FUSE mount of bindfs"
+    SHOWS_DELETION = False
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
