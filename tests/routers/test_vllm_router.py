@@ -21,6 +21,11 @@ pytestmark = [
 
 EVENT_PORTS = {port: port + 1000 for port in ENGINE_PORTS}
 REPLAY_PORTS = {port: port + 2000 for port in ENGINE_PORTS}
+REPLAY_STEPS = 16
+"""Too few to tell a new router of a turn of all chats, but enough for one that lags behind.
+
+After a second without events, the router asks for a replay. If that has a gap, it forgets all.
+"""
 WHOLE_HASHES = {"VLLM_KV_EVENTS_USE_INT_BLOCK_HASHES": "0"}
 """The router computes the hashes itself, and follows only events with whole ones of sha256_cbor."""
 
@@ -33,7 +38,7 @@ def fleet(tmp_path_factory):
             flags = engine_flags(
                 endpoint=f"tcp://*:{EVENT_PORTS[port]}",
                 replay_endpoint=f"tcp://*:{REPLAY_PORTS[port]}",
-                buffer_steps=1,
+                buffer_steps=REPLAY_STEPS,
                 topic=f"engine{port}",
             )
             flags += ["--enable-prompt-tokens-details", "--prefix-caching-hash-algo", "sha256_cbor"]
@@ -45,7 +50,7 @@ def fleet(tmp_path_factory):
 
 
 def start_router(fleet):
-    """The router gets a replay of only the last step's events."""
+    """The router gets a replay of only the last steps' events."""
     urls = {f"http://127.0.0.1:{port}": port for port in ENGINE_PORTS}
     flags = ["--host", "127.0.0.1", "--port", ROUTER_PORT, "--policy", "kv_aware"]
     flags += ["--worker-urls", *urls]
