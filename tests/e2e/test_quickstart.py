@@ -134,7 +134,7 @@ def test_embedded_restores_what_the_gpu_has_lost(tmp_path, monkeypatch):
 @pytest.mark.usefixtures("needs_mori")
 def test_a_pool_on_nvme_restores_from_its_drive(tmp_path, monkeypatch):
     if load_mori().version == "1.2.4":
-        pytest.skip("needs MORI 1.2.5")
+        pytest.skip("needs a nightly build of MORI, such as 1.2.5.dev20261026")
     with tempfile.TemporaryDirectory(prefix="umbp-") as folder:
         script = (ROOT / "deploy/mori-nvme.sh").read_text().replace("2TiB", "2048MiB")
         script = script.replace("64GiB", "4MiB").replace("68719476736", "4194304")

@@ -275,6 +275,12 @@ def test_an_old_disk_may_be_from_another_cpu_but_not_from_another_vllm(differs, 
     assert summarize({"one": entries}, may_skip=()) == status
 
 
+@pytest.mark.parametrize(("need", "status"), [("a nightly build of MORI", 0), ("MORI", 1)])
+def test_a_run_may_lack_a_nightly_build_of_mori_but_not_its_release(need, status):
+    entries = [Entry("a.py::test_nvme", "skipped", f"needs {need}")]
+    assert summarize({"one": entries}, may_skip=()) == status
+
+
 def test_a_crash_is_charged_to_its_test_and_loses_no_earlier_result(run):
     found = run(test_a=CRASH)
     assert "crashed while running" in found.pop("test_a.py::test_dies")[1]

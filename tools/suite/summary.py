@@ -30,8 +30,9 @@ NO_SET_UP_HELPS = (
     "huge pages",
     "this copy of the project lacks commit",
     "LMCache is not installed",
+    "needs a nightly build of MORI",
 )
-"""Parts of the reasons of tests that need another CPU or kernel, git's history, or LMCache."""
+"""Parts of the reasons of tests that need another CPU, kernel or package, or git's history."""
 _SLOWEST_FILES = 10
 
 
