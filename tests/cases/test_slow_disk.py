@@ -129,9 +129,10 @@ def test_host_memory_gives_its_part_if_every_rank_has_it(make_site, tmp_path):
 def test_an_early_block_is_read_for_the_many_that_follow_it_in_memory(make_site):
     site = make_site()
     unit = site.engine.world.model.hash_tokens
+    site.spill([unit, *range(48, 81)])
+    # The disk knows an object's size only once it has written it, which `spill` waits for.
     object_bytes = site.managers[0].tier.object_bytes(site.keys[0][0])
     site.set_rate(int(object_bytes / 0.3))
-    site.spill([unit, *range(48, 81)])
     assert serve(site.engine, PROMPT)[0] == 48
 
 
