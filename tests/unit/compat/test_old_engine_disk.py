@@ -3,10 +3,12 @@
 
 import json
 import shutil
+import struct
 
 import pytest
 from old_releases import RELEASES, since
 
+from umbp.backends.cache.disk.budget import spent_bytes
 from umbp.backends.cache.disk.folder import own_folder
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.backends.shared import SharedPoolBackend
@@ -26,6 +28,11 @@ def report(release):
 
 
 @pytest.fixture
+def writer(release):
+    return release.name if release.name in since("0.15.0") else "unknown"
+
+
+@pytest.fixture
 def disk(release, tmp_path):
     shutil.unpack_archive(release / "engine_disk.zip", tmp_path)
     return str(tmp_path)
@@ -38,6 +45,9 @@ def test_an_engine_with_the_same_manifest_finds_the_kv_under_its_own_namespace(d
     settings = report["manifest"]["settings"]
     if settings["additional_config"]:  # Since 0.8.0, files have only tags for these values.
         settings["additional_config"] = {"team": "search", "level": 2}
+    variables = report["manifest"]["environment"]
+    if "VLLM_SSM_CONV_STATE_LAYOUT" in variables:  # vLLM sets it on a CPU with AVX512-BF16.
+        variables["VLLM_SSM_CONV_STATE_LAYOUT"] = "SD"
     assert stored.namespace == digest(report["manifest"])
     assert (stored.object_count, stored.size_bytes) == (1, 64 << 10)
 
@@ -48,23 +58,37 @@ def test_backend_shared_finds_the_same_kv(disk, report):
     assert (stored.namespace.hex(), stored.object_count) == (report["namespace"], 1)
 
 
-def test_the_command_names_the_model_of_an_old_disk(disk, report, capsys):
+def test_the_command_names_the_model_of_an_old_disk(disk, report, writer, capsys):
     assert main(["disk", disk]) == 0
     shown = " ".join(capsys.readouterr().out.split())
-    assert f"dp0-rank0 model {report['namespace'][:12]} 2 1 64 KiB unknown" in shown
+    assert f"dp0-rank0 model {report['namespace'][:12]} 2 1 64 KiB {writer}" in shown
 
 
-def test_a_disk_keeps_each_release_that_has_written_a_namespace(disk, report, capsys):
+def test_a_disk_keeps_each_release_that_has_written_a_namespace(disk, report, writer, capsys):
     options = MemoryOptions(disk_path=disk, disk_capacity_bytes=1 << 30)
     namespace, manifest = bytes.fromhex(report["namespace"]), report["manifest"]
     for key in (namespace, bytes(16)):
         for release in ("1.0", "1.1", "1.0"):
             MemoryBackend.label_kv_on_disk(options, key, manifest | {"written_by": [release]}, "m")
     (stored,) = MemoryBackend.list_kv_on_disk(options, 0)
-    assert (stored.manifest, stored.releases) == (manifest, ("unknown", "1.0", "1.1"))
+    assert (stored.manifest, stored.releases) == (manifest, (writer, "1.0", "1.1"))
     assert own_folder(disk).load_manifest(bytes(16))[2] == ("1.0", "1.1")
     assert main(["disk", disk]) == 0
-    assert "unknown, 1.0, 1.1" in capsys.readouterr().out
+    assert f"{writer}, 1.0, 1.1" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "release", [RELEASES / one for one in since("0.15.0")], ids=lambda x: x.name
+)
+def test_the_writes_of_an_old_disk_count_against_its_budget(disk, monkeypatch):
+    folder = own_folder(disk)
+    # The record begins with its age, and with both clocks at its last change.
+    _, wall_s, monotonic_s, spent = struct.unpack_from(
+        "<3dQ", (folder.path / "written").read_bytes()
+    )
+    monkeypatch.setattr("time.time", lambda: wall_s)
+    monkeypatch.setattr("time.monotonic", lambda: monotonic_s)
+    assert spent_bytes(folder) == spent >= 64 << 10
 
 
 def test_a_disk_has_the_kv_of_each_way_to_start_an_engine(tmp_path):

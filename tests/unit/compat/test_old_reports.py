@@ -28,6 +28,7 @@ def explain(capsys, status, *arguments):
         ("0.12.0", 265),
         ("0.13.0", 265),
         ("0.14.0", 265),
+        ("0.15.0", 265),
     ],
 )
 def test_manifests_of_both_formats_are_compared_in_every_field(capsys, release, row_count):
@@ -54,6 +55,7 @@ def test_manifests_of_both_formats_are_compared_in_every_field(capsys, release, 
         ("0.12.0", "request-3-92ac4a0b"),
         ("0.13.0", "request-3-813b29c0"),
         ("0.14.0", "request-3-937bfd6f"),
+        ("0.15.0", "request-3-ab4bc70f"),
     ],
 )
 def test_a_lookup_log_gives_every_lookup_and_its_first_missing_block(capsys, release, third_id):
