@@ -28,7 +28,7 @@ def explain(capsys, status, *arguments):
         ("0.12.0", 265),
         ("0.13.0", 265),
         ("0.14.0", 265),
-        ("0.15.0", 265),
+        ("0.15.0", 266),
     ],
 )
 def test_manifests_of_both_formats_are_compared_in_every_field(capsys, release, row_count):
