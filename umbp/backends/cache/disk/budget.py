@@ -18,6 +18,7 @@ import struct
 import time
 import zlib
 from pathlib import Path
+from time import CLOCK_BOOTTIME, CLOCK_MONOTONIC, clock_gettime
 from typing import Final
 
 import attrs
@@ -58,7 +59,7 @@ _LOCK_S: Final = 0.25
 class _Ledger:
     """The bytes of a day's slots, the newest first, and three clocks at its last change.
 
-    ``age_s`` counts only time that has surely passed, so no other clock can renew the budget.
+    ``age_s`` never goes back. Only umbp 0.15 reads ``monotonic_s``.
     """
 
     age_s: float = 0.0
@@ -81,13 +82,9 @@ class _Ledger:
     def present_age_s(self) -> float:
         """Returns the age for a process that has not seen the last change.
 
-        The wall clock can jump. The monotonic clock restarts at each boot, and differs between
-        hosts. So the clock that has advanced less counts.
+        Only the wall clock counts the time for which the host was off.
         """
-        up_s = time.monotonic()
-        if up_s >= self.monotonic_s:
-            up_s -= self.monotonic_s
-        return self.age_s + max(0.0, min(up_s, time.time() - self.wall_s))
+        return self.age_s + max(0.0, time.time() - self.wall_s)
 
     def advance(self, age_s: float) -> None:
         """Forgets the slots that are more than a day old at this age."""
@@ -95,6 +92,12 @@ class _Ledger:
         passed = min(int(age_s // _SLOT_S - self.age_s // _SLOT_S), _SLOTS)
         self.slots = ([0] * passed + self.slots)[:_SLOTS]
         self.age_s, self.wall_s, self.monotonic_s = age_s, time.time(), time.monotonic()
+
+
+def _uptime_s() -> float:
+    """Returns a time that never jumps, and goes on while the host is suspended."""
+    suspended_s = clock_gettime(CLOCK_BOOTTIME) - clock_gettime(CLOCK_MONOTONIC)
+    return time.monotonic() + suspended_s
 
 
 def _sealed(body: bytes) -> bytes:
@@ -187,9 +190,13 @@ class Budget:
         if file is not None and (found := _Ledger.parse(os.pread(file, _LAYOUT.size + 4, 0))):
             self._ledger = found
             found.slots[0] += self._unsaved_bytes
+        up_s = _uptime_s()
         if self._age_at_boot_s is None:
-            self._age_at_boot_s = self._ledger.present_age_s() - time.monotonic()
-        self._ledger.advance(self._age_at_boot_s + time.monotonic())
+            self._ledger.advance(self._ledger.present_age_s())
+        else:
+            self._ledger.advance(self._age_at_boot_s + up_s)
+        # A later process may have found the ledger older.
+        self._age_at_boot_s = self._ledger.age_s - up_s
 
     def _enter(self, file: int | None, size_bytes: int) -> None:
         self._ledger.slots[0] += size_bytes

@@ -4,6 +4,9 @@
 import contextlib
 import errno
 import os
+import struct
+import zlib
+from time import CLOCK_BOOTTIME
 from types import SimpleNamespace
 
 import pytest
@@ -78,16 +81,44 @@ def test_writes_count_for_a_day(tmp_path, clocks, restarts):
 
 
 @pytest.mark.parametrize("days", [-400, 2, 400])
-@pytest.mark.parametrize("boots", [False, True])
-def test_a_clock_that_jumps_neither_renews_nor_blocks_the_budget(tmp_path, clocks, days, boots):
+def test_a_clock_that_jumps_neither_renews_nor_blocks_the_budget(tmp_path, clocks, days):
     pool = Pool(tmp_path)
     pool.write()
     clocks.wall_s += days * 24 * HOUR_S
-    if boots:
-        clocks.up_s, pool = 60.0, Pool(tmp_path)
-    assert (Pool(tmp_path).write(), pool.write()) == (0, 0)
+    assert (pool.write(), Pool(tmp_path).write()) == (0, 0)
     clocks.wait(24.5)
     assert pool.write() == 0.98
+
+
+@pytest.mark.parametrize("up_hours", [0.1, 51])
+@pytest.mark.parametrize(("hours", "share"), [(-9000, 0), (23, 0), (24.5, 0.98), (64, 0.98)])
+def test_the_budget_ages_while_the_host_is_off(tmp_path, clocks, up_hours, hours, share):
+    Pool(tmp_path).write()
+    clocks.wall_s, clocks.up_s = clocks.wall_s + hours * HOUR_S, up_hours * HOUR_S
+    assert [(pool := Pool(tmp_path)).write(), Pool(tmp_path).write()] == [share, 0]
+    clocks.wait(24.5)
+    assert pool.write() == 0.98
+
+
+def test_the_budget_ages_while_the_host_is_suspended(tmp_path, clocks, monkeypatch):
+    monkeypatch.setattr(budget, "clock_gettime", lambda _: 0)
+    (pool := Pool(tmp_path)).write()
+    monkeypatch.setattr(budget, "clock_gettime", lambda one: 25 * HOUR_S * (one == CLOCK_BOOTTIME))
+    assert pool.write() == 0.98
+
+
+def test_a_pool_is_not_blocked_by_a_later_one_that_has_trusted_a_jump(tmp_path, clocks):
+    (pool := Pool(tmp_path)).write()
+    clocks.wall_s += 400 * 24 * HOUR_S
+    assert [Pool(tmp_path).write(), pool.write()] == [0.98, 0]
+    clocks.wait(24.5)
+    assert pool.write() == 0.98
+
+
+def test_a_ledger_of_0_15_still_counts(tmp_path, clocks):
+    body = struct.pack("<3d97Q", 7200.0, clocks.wall_s, clocks.up_s, 0, BUDGET // 2, *[0] * 95)
+    (tmp_path / "written").write_bytes(body + zlib.crc32(body).to_bytes(4, "little"))
+    assert Pool(tmp_path).write() == 0.48
 
 
 def test_a_host_that_has_run_for_longer_renews_nothing(tmp_path, clocks):
