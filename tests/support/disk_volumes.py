@@ -31,4 +31,6 @@ class SmallVolume:
                     files_bytes += os.stat(os.path.join(folder, name)).st_size
         self._files_bytes = max(files_bytes, self._files_bytes * self.keeps_deleted)
         free = max(0, self.total_bytes - self.others_bytes - self._files_bytes)
-        return SimpleNamespace(total=self.total_bytes, free=free)
+        return SimpleNamespace(
+            total=self.total_bytes, used=max(0, self.total_bytes - free), free=free
+        )

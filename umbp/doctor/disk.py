@@ -11,11 +11,11 @@ from typing import Final
 from umbp.backends.cache.disk import budget
 from umbp.backends.cache.disk.folder import FULL, advice_for, own_folder
 from umbp.backends.cache.disk.leftovers import describe_leftovers
+from umbp.backends.cache.disk.room import VolumeUse
 from umbp.backends.cache.disk.segments import new_pages
-from umbp.backends.cache.disk.space import FREE_SHARE, spare_bytes
 from umbp.backends.cache.disk.store import SegmentStore
 from umbp.backends.cache.disk.tier import READERS
-from umbp.backends.cache.disk.volume import check_volume, held_bytes, unless_stalled
+from umbp.backends.cache.disk.volume import check_volume, unless_stalled
 from umbp.doctor.finding import Finding, Level, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.memory import pool_bytes
@@ -115,7 +115,9 @@ def _space_and_speed(
     if folder.is_newer:
         what = f"{directory} has format {folder.format}, so this umbp would use only host memory"
         return warn(what, "upgrade umbp, or set option disk_path to another directory")
+    use = VolumeUse(directory)
     try:
+        use.count(folder)
         write_speed, read_speed, is_direct = _measure(directory)
     except (OSError, BackendError) as error:
         if isinstance(error, OSError) and error.errno in FULL:
@@ -124,8 +126,7 @@ def _space_and_speed(
             )
         advice = advice_for(error, "set option disk_path to another directory")
         return fail(f"{directory} cannot be used: {error}", advice)
-    free_bytes = min(host.free_bytes(str(directory)) or 0, spare_bytes(directory))
-    room = max(0, int(free_bytes) + held_bytes(name))
+    room = int(min((host.free_bytes(str(directory)) or 0) + use.own_bytes, use.room_bytes))
     wanted, share = plan.pool_settings.disk_capacity_bytes, plan.local_disk_bytes
     what = (
         f"objects take up to {format_size(share)}, {format_size(room)} are available; "
@@ -144,7 +145,7 @@ def _space_and_speed(
         what += f", or {format_size(pays.bytes_per_s // plan.hosts)}/s on each host"
     fixes = []
     if room < share:
-        what += f"; umbp leaves {FREE_SHARE:.0%} of the volume free, so the disk stays smaller"
+        what += "; umbp leaves the rest of the volume to others, so the disk stays smaller"
         fixes.append(
             f"free some space, or lower option disk_capacity_bytes, which is {format_size(wanted)}"
         )

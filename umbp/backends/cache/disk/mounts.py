@@ -25,6 +25,8 @@ from umbp.utils.private_files import private_directory, replace_file
 
 FSTAB: Final = Path("/etc/fstab")
 
+_LOCAL_KINDS: Final = ("btrfs", "ext3", "ext4", "f2fs", "overlay", "ramfs", "tmpfs", "xfs", "zfs")
+
 
 class _MountRecord(msgspec.Struct, frozen=True):
     """Where a disk's volume was last mounted.
@@ -41,6 +43,7 @@ class _Mount(NamedTuple):
     device: str
     root: Path
     point: Path
+    kind: str
 
     def source_of(self, path: Path) -> tuple[str, Path]:
         return self.device, self.root / os.path.relpath(path, self.point)
@@ -110,6 +113,18 @@ def open_disk_epoch(disk_path: str, folder: DiskFolder) -> SharedEpoch:
     return source
 
 
+def is_empty_dir(path: Path) -> bool:
+    """Returns whether a path is in a pod's ``emptyDir`` on the volume of its Kubernetes node."""
+    mount = _mount_of(path.resolve())
+    return mount is not None and "kubernetes.io~empty-dir" in mount.root.parts
+
+
+def is_local(path: Path) -> bool:
+    """Returns whether a path is known to be on a file system that only this host uses."""
+    mount = _mount_of(path.resolve())
+    return mount is not None and mount.kind in _LOCAL_KINDS
+
+
 def _default_record_path(disk_path: str | Path) -> Path:
     name = hashlib.sha256(os.fsencode(os.path.abspath(disk_path))).hexdigest()[:12]
     return private_directory_of(tempfile.gettempdir()) / f"disk.{name}.mount"
@@ -134,6 +149,11 @@ def _listed_points() -> list[Path]:
 
 def _mount_point(path: Path) -> Path | None:
     """Returns where the volume of a resolved path is mounted, if Linux tells."""
+    mount = _mount_of(path)
+    return mount.point if mount else None
+
+
+def _mount_of(path: Path) -> _Mount | None:
     descriptor = os.open(next(one for one in (path, *path.parents) if one.exists()), os.O_PATH)
     try:
         ids = [
@@ -142,8 +162,8 @@ def _mount_point(path: Path) -> Path | None:
     finally:
         os.close(descriptor)
     mounts = {
-        own_id: _Mount(parent_id, device, Path(root), Path(point))
-        for own_id, parent_id, device, root, point, *_ in _rows(Path("/proc/self/mountinfo"))
+        own_id: _Mount(parent_id, device, Path(root), Path(point), more[more.index("-") + 1])
+        for own_id, parent_id, device, root, point, *more in _rows(Path("/proc/self/mountinfo"))
     }
     mount = mounts.pop(ids[0], None) if ids else None
     # A directory that is bound onto itself, as by systemd's ``ReadWritePaths``, is no volume.
@@ -151,7 +171,7 @@ def _mount_point(path: Path) -> Path | None:
         if parent.source_of(mount.point) != mount.source_of(mount.point):
             break
         mount = parent
-    return mount.point if mount else None
+    return mount
 
 
 def _rows(path: Path) -> list[list[str]]:

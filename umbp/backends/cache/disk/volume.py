@@ -45,11 +45,6 @@ def check_volume(disk_path: str | Path) -> Volume:
     return unless_stalled(disk_path, lambda: _try_all(disk_path), TIMEOUT_S)
 
 
-def held_bytes(disk_path: str | Path) -> int:
-    """Returns the size of this user's objects on a disk."""
-    return sum(file.stat().st_size for file in own_folder(disk_path).path.glob("*/*.data"))
-
-
 def unless_stalled(disk_path: str | Path, call: Callable[[], T], timeout_s: float) -> T:
     """Returns the result of a call on the volume, or raises ``ConfigError`` after ``timeout_s``."""
     problem = f"option disk_path is {str(disk_path)!r}, but its volume does not answer"

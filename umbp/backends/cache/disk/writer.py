@@ -103,7 +103,7 @@ class Writer:
         self.hurries_until_s = -math.inf
         self.claim = Claim(share)
         self.probe = Probe(folder, self.store, self.checker, self.errors)
-        self.space = Space(self.store, self.path)
+        self.space = Space(self.store, share.folder, self._note_progress)
         self.budget = Budget(share.folder, self.store, is_on=share.has_budget)
         self.written_bytes = 0
         self.opening = Opening(0.0, 0, 0)
