@@ -4,8 +4,10 @@
 import contextlib
 import functools
 import logging
+import os
 import threading
 import time
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -16,12 +18,16 @@ from waiting import until
 from umbp.backends.base import LookupAnswer, WorkerSite
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.backends.cache.disk.survey import survey
+from umbp.backends.epoch_followers import FollowerLock
 from umbp.backends.memory import DiskPool, MemoryOptions
 from umbp.backends.shared_epoch import SharedEpoch
-from umbp.connector.identity import epoch_watch
+from umbp.cli.main import main
+from umbp.connector.identity import epoch_follower, epoch_watch
 from umbp.connector.identity.epoch_watch import EpochWatch
+from umbp.connector.vllm_compat import scheduler
 from umbp.connector.worker.side import WorkerSide
 from umbp.errors import BackendError
+from umbp.stored import reset as command
 
 TOKENS = range(100, 150)
 
@@ -108,6 +114,115 @@ def test_a_stall_costs_the_hits_of_the_disk_and_is_logged_once(start, tmp_path, 
     assert ["does not answer" in one for one in lines] == [True, False]
 
 
+@contextlib.contextmanager
+def slow_reads(rig, delay_s):
+    """Delays each read of the epoch file by this engine's scheduler. None: they hang."""
+    watch, is_over = rig.side._shared_epoch, threading.Event()
+
+    def peek(plain=watch._file.peek):
+        epoch = plain()
+        is_over.wait(delay_s)
+        return epoch
+
+    with mock.patch.object(watch._file, "peek", peek):
+        until(watch.is_late)
+        try:
+            yield
+        finally:
+            is_over.set()
+
+
+@pytest.fixture
+def impatient(monkeypatch):
+    monkeypatch.setattr(epoch_watch, "LATE_S", 0.05)
+    monkeypatch.setattr(epoch_follower, "_POLL_S", 0.01)
+
+
+@pytest.fixture(params=["command", "program"])
+def reset(request, impatient, start, tmp_path, monkeypatch):
+    """Resets from outside an engine that runs, and returns whether that has reported success."""
+    with contextlib.ExitStack() as stack:
+
+        def run(patience_s=30):
+            monkeypatch.setattr(command, "_ENGINES_S", patience_s)
+            monkeypatch.setattr(epoch_watch, "_RESET_S", patience_s)
+            if request.param == "command":
+                return main(["reset", str(tmp_path / "kv")]) == 0
+            return stack.enter_context(start()).scheduler.reset_prefix_cache(reset_connector=True)
+
+        yield run
+
+
+def test_a_reset_waits_for_an_engine_whose_volume_is_slow(start, reset):
+    with start() as rig:
+        computed(rig)
+        with slow_reads(rig, 0.25):
+            assert [computed(rig, forgets=False), computed(rig)] == [2, 2]
+            assert reset()
+            assert [computed(rig, forgets=False), computed(rig)] == [50, 2]
+
+
+def test_a_reset_fails_while_an_engine_cannot_see_it(start, reset, capsys, caplog):
+    with start() as rig:
+        computed(rig)
+        with slow_reads(rig, None):
+            assert [reset(0.3), reset(0.3)] == [False, False]
+            said = capsys.readouterr().out + caplog.text
+            assert f"process id {os.getpid()} did not confirm" in said
+            assert "reached" not in said
+            assert computed(rig, forgets=False) == 2
+        assert reset()
+        assert computed(rig, forgets=False) == 50
+
+
+def test_a_reset_waits_neither_for_another_model_nor_for_an_engine_that_has_ended(impatient, start):
+    with start("a"):
+        pass
+    with start("b") as other, slow_reads(other, None), start("a") as rig:
+        assert rig.scheduler.reset_prefix_cache(reset_connector=True)
+
+
+@pytest.mark.parametrize("cause", ["no locks", "lease"])
+def test_an_engine_that_no_reset_waits_for_misses_only_while_its_volume_hangs(
+    impatient, start, monkeypatch, cause
+):
+    if cause == "no locks":
+        monkeypatch.setattr(FollowerLock, "move_to", mock.Mock(side_effect=OSError))
+    else:
+        monkeypatch.setattr(epoch_follower, "is_local", lambda _: False)
+        monkeypatch.setattr(epoch_follower, "_LEASE_S", 0)
+    with start() as rig:
+        computed(rig)
+        with slow_reads(rig, None):
+            assert [computed(rig, forgets=False), computed(rig, forgets=False)] == [50, 50]
+        until(lambda: computed(rig, forgets=False) == 2)
+
+
+def test_the_command_admits_that_a_foreign_scheduler_keeps_its_cache(start, tmp_path, capsys):
+    with mock.patch.object(scheduler, "calling_object", return_value=None), start() as rig:
+        computed(rig)
+        assert main(["reset", str(tmp_path / "kv")]) == 1
+        said = capsys.readouterr().out
+        assert ("--scheduler-cls" in said, "reached" in said) == (True, False)
+    with start():
+        assert main(["reset", str(tmp_path / "kv")]) == 0
+        assert f"reached process {os.getpid()}" in capsys.readouterr().out
+
+
+def test_an_idle_engine_lets_its_folder_be_deleted(impatient, tmp_path, monkeypatch):
+    monkeypatch.setattr(epoch_follower, "_RENEW_S", 0)
+    watch = EpochWatch(file := epoch_file(tmp_path), bytes(16), has_own_memory=True)
+    watch.follow(keeps_kv=False)
+    with contextlib.closing(watch):
+        for name in ("epoch.followers", "epoch"):
+            file.path.with_name(name).unlink()
+            time.sleep(0.1)
+            assert not file.path.with_name(name).exists()
+        assert not watch._follower.is_awaited()
+        watch.read_again()
+        until(watch._follower.is_awaited)
+
+
 @pytest.fixture
 def watch(tmp_path):
     return EpochWatch(epoch_file(tmp_path), bytes(16), has_own_memory=False)
@@ -134,7 +249,7 @@ def test_a_reset_behind_a_stall_fails_and_does_not_happen_later(watch, tmp_path,
     assert watch.current() == before != watch.advance() == watch.current()
 
 
-def test_an_idle_engine_reads_nothing(watch, monkeypatch):
+def test_an_idle_worker_reads_nothing(watch, monkeypatch):
     was_read = threading.Event()
     monkeypatch.setattr(SharedEpoch, "peek", lambda _: was_read.set() or 1)
     time.sleep(0.3)

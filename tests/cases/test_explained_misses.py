@@ -241,9 +241,9 @@ def with_disk(site):
 
 @gives("epoch_unknown", hit=None)
 def an_epoch_file_that_hangs_while_a_reset_may_be_missed(site):
-    with_disk(site).store()
+    watch = with_disk(site).store().engine.connector.scheduler_side._shared_epoch
     site.patch(EpochWatch, "is_late", lambda _: True)
-    site.patch(EpochWatch, "_may_have_missed_a_reset", lambda _: True)
+    site.patch(watch, "_has_own_memory", False)
     site.serve()
 
 
@@ -257,7 +257,6 @@ def an_epoch_file_that_hangs_and_hides_the_disk(site):
 
     site.patch(client, "ask", from_disk)
     site.patch(EpochWatch, "is_late", lambda _: True)
-    site.patch(EpochWatch, "_may_have_missed_a_reset", lambda _: False)
     site.serve()
 
 

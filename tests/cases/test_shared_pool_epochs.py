@@ -7,11 +7,9 @@ import numpy as np
 import pytest
 from shared_rig import Host
 from volumes import file_calls, stalled
-from waiting import PATIENCE_S
 
 from umbp.backends.base import LookupAnswer
 from umbp.backends.shared import SharedPoolBackend
-from umbp.backends.shared_epoch import SharedEpoch
 from umbp.connector.identity import epoch_watch
 
 IN_MEMORY_AND_ON_DISK = LookupAnswer(
@@ -20,8 +18,7 @@ IN_MEMORY_AND_ON_DISK = LookupAnswer(
 
 
 @pytest.fixture
-def host(monkeypatch):
-    monkeypatch.setattr(epoch_watch, "_WITNESS_S", PATIENCE_S)
+def host():
     with Host() as host:
         yield host
 
@@ -43,17 +40,6 @@ def found_during_a_fault(watch, path):
 def test_a_sick_disk_hides_nothing_because_engines_follow_the_file_beside_the_socket(host):
     watch = engine(host.options(**host.disk()))
     assert found_during_a_fault(watch, host.folder / "disk") == [True, True]
-
-
-def test_with_a_witness_memory_still_hits_unless_the_engine_may_have_missed_a_reset(host):
-    files = (SharedEpoch(host.folder / "disk/epoch", host.folder / "witness") for _ in range(2))
-    ours, other = (epoch_watch.EpochWatch(one, bytes(16), has_own_memory=True) for one in files)
-    assert found_during_a_fault(ours, host.folder / "disk") == [True, False]
-    epoch = other.advance()
-    assert found_during_a_fault(ours, host.folder / "disk") is None
-    ours.read_again().result()
-    assert ours.current() == epoch
-    assert found_during_a_fault(ours, host.folder / "disk") == [True, False]
 
 
 def test_nothing_hits_while_the_file_beside_the_socket_fails(host):

@@ -57,6 +57,13 @@ def open_lookup(options: Mapping[str, Any], *, timeout_ms: int = 10_000, ranks: 
     )
 
 
+def epoch_after_a_reset(options: Mapping[str, Any]) -> int:
+    """Resets one engine, and returns the epoch in which the next one starts."""
+    given = DistributedOptions(**options)
+    DistributedBackend.record_resets(given, NAMESPACE).advance()
+    return DistributedBackend.record_resets(given, NAMESPACE).current()
+
+
 def opening_error(
     options: Mapping[str, Any], opening: Callable[..., None] = open_pool
 ) -> tuple[str, str, float]:

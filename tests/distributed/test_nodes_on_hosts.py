@@ -72,6 +72,7 @@ def test_a_refresh_leaves_no_copy_of_a_remote_object_but_a_load_does(network, tm
         wait_until(lambda: all(here.run(peer_calls.refresh, names)))
         here.run(peer_calls.until_done, "load", {"loaded": 1})
         assert all(here.run(peer_calls.refresh, names))
+        assert here.run(node_calls.epoch_after_a_reset, master.options | rdma) == 1
         master.kill()  # Now a node finds only its own objects.
         assert here.run(peer_calls.held, names) == ["loaded"]
     finally:

@@ -43,6 +43,7 @@ from umbp.backends.mori.columns import GroupColumns
 from umbp.backends.mori.library import MoriLibrary, load_mori
 from umbp.backends.mori.lookup import MoriLookup
 from umbp.backends.mori.master.detour import Detour
+from umbp.backends.mori.master.epochs import EpochMarkers, MasterEpoch
 from umbp.backends.mori.master.index_size import allow_for_index
 from umbp.backends.mori.master.link import MasterLink
 from umbp.backends.mori.master.listing import Listing
@@ -67,6 +68,7 @@ from umbp.backends.mori.pool import ClientPool
 from umbp.backends.mori.refresh import LeaseBudget
 from umbp.backends.mori.rpc import RpcChannel
 from umbp.backends.mori.transfers import ObjectClient, Transfers, open_checked_transfers
+from umbp.backends.own_epoch import OwnEpoch
 from umbp.backends.records import PoolSite
 from umbp.errors import BackendUnavailable
 
@@ -104,6 +106,7 @@ class DistributedPool(ClientPool):
         self._budget = LeaseBudget(capacity_bytes * site.rank_count, node_read_lease_ms(), site)
         self._master: RpcChannel | None = None
         self._detour: Detour | None = None
+        self._markers: EpochMarkers | None = None
         self._watch = Watch()
         self._wrong = WrongCopies(self._identity)
 
@@ -163,6 +166,8 @@ class DistributedPool(ClientPool):
             )
             self._detour = Detour(client, self._identity, self._link, master, opener)
             self._watch.start(self._detour.check, "fix a broken RDMA connection")
+            self._markers = EpochMarkers(master, self._identity)
+            self._watch.start(self._markers.check, "record resets at the master")
 
     def _client_for_jobs(self, client: MoriClient) -> ObjectClient:
         return self._detour or client
@@ -192,17 +197,23 @@ class DistributedPool(ClientPool):
     def _run(self, kind: TransferKind, job: TransferJob) -> JobResult:
         self._require_open()
         if kind is TransferKind.LOAD:
+            self._note_epoch(job, waits=False)  # The node keeps a copy of what it loads.
             return super()._run(kind, job)
         try:
             linked = self._link.client()
         except BackendUnavailable as error:
             return JobResult(job.job_id, TransferOutcome.NOT_ATTEMPTED, reason=str(error))
+        self._note_epoch(job, waits=True)
         result = super()._run(kind, job)
         # Also after a failure: the master refuses all puts until it hears that this node has room.
         linked.client.publish()
         if len(result.failed_keys) == job.object_count:
             self._link.check_server(linked)
         return result
+
+    def _note_epoch(self, job: TransferJob, *, waits: bool) -> None:
+        if self._markers is not None and (keys := [one.keys[0] for one in job.parts if one.keys]):
+            self._markers.note(keys[0], waits=waits)
 
 
 class DistributedBackend(MoriBackend, SharedBackend):
@@ -239,6 +250,13 @@ class DistributedBackend(MoriBackend, SharedBackend):
         warn_of_small_pages(options, site.pools_on_host, [site.pool])
         library = load_mori(options.log_level, default_read_lease_ms=READ_LEASE_MS)
         return DistributedPool(options, site, capacity_bytes, library)
+
+    @classmethod
+    def record_resets(cls, options: DistributedOptions, namespace: bytes) -> OwnEpoch:
+        """Without RDMA, an engine finds only its own objects, and these end with it."""
+        if options.io_engine_host:
+            return MasterEpoch(str(options.master()), namespace)
+        return OwnEpoch()
 
     @classmethod
     def open_lookup(cls, options: DistributedOptions, site: SchedulerSite) -> MoriLookup:

@@ -9,7 +9,6 @@ import contextlib
 import hashlib
 import logging
 import os
-import secrets
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, runtime_checkable
@@ -27,7 +26,6 @@ from umbp.backends.epoch_file import (
     write_table,
 )
 from umbp.errors import BackendError, ConfigError
-from umbp.utils.private_files import replace_file
 from umbp.utils.timeouts import bounded_call
 
 logger = logging.getLogger(__name__)
@@ -66,21 +64,17 @@ class SharedEpoch(EpochSource):
 
     Creates the file and its directory if they are missing. Raises ``ConfigError`` if the file
     cannot be used. If the objects are on disk, keep the file on the same disk. An engine uses this
-    object only on a thread of its own. ``last_reset`` is thread-safe.
+    object only on a thread of its own.
 
     Attributes:
-        witness: A file on another volume that changes with each reset. It shows that no engine of
-            this host has made one while the volume of ``path`` does not answer.
         after_reset: Copies a reset to other locations, or raises ``BackendError``.
         common_epoch: That of the ``EpochTable``, as it was last read. Any thread may read it.
     """
 
-    witness: Path | None = None
     after_reset: Callable[[], None] | None = None
 
-    def __init__(self, path: Path, witness: Path | None = None) -> None:
+    def __init__(self, path: Path) -> None:
         self._file: int | None = None
-        self.witness = witness
         self.path = path
         self._namespace = b""
         # The number in the file, and the epoch that follows from it for the namespace.
@@ -95,6 +89,11 @@ class SharedEpoch(EpochSource):
                 f"epoch file {path} cannot be used: {error.strerror or error}; check that this "
                 "user can write to its volume, or move the file away"
             ) from error
+
+    @property
+    def number(self) -> int:
+        """The content of the file, as it was last read. It changes with each reset."""
+        return self._saved
 
     def narrow_to(self, namespace: bytes) -> None:
         """From now on, shares resets only with the engines of this namespace."""
@@ -153,21 +152,6 @@ class SharedEpoch(EpochSource):
         served = [own] if table.has_ended_earlier(own) else [own, *earlier]
         return {one: table.epoch_of(one) for one in served}
 
-    def last_reset(self) -> bytes | None:
-        """Returns bytes that change with each reset on this host: the content of ``witness``.
-
-        They are empty before any reset, and random if the file cannot be read. Returns None if
-        there is no ``witness``.
-        """
-        if self.witness is None:
-            return None
-        try:
-            return self.witness.read_bytes()
-        except FileNotFoundError:
-            return b""
-        except OSError:
-            return secrets.token_bytes()
-
     def close(self) -> None:
         """Closes the file. May be called again."""
         file, self._file = self._file, None
@@ -224,9 +208,6 @@ class SharedEpoch(EpochSource):
             if not self._reset_own_namespace(descriptor):
                 write_table(descriptor, self.path, EpochTable.after_reset_of_all())
             sync(descriptor, self.path)
-        if self.witness is not None:
-            self.witness.parent.mkdir(mode=0o700, exist_ok=True)
-            replace_file(self.witness, secrets.token_hex())
 
     def _reset_own_namespace(self, descriptor: int) -> bool:
         """Starts a new epoch for this namespace alone. Returns False if it cannot.

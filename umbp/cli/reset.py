@@ -23,6 +23,7 @@ def reset(
 
     No later request gets KV from before the reset, of any model, not even from vLLM's own prefix
     cache or after a crash. Running requests go on. The bytes in use are freed, but not wiped.
+    It waits up to 20 s until the engines have confirmed the reset.
     Run it on the engine's host, as its user, and with its TMPDIR. The backends embedded, and memory
     without a disk, need a restart instead, and distributed needs a new key_namespace.
     Exit status 1: some KV may remain, and the output says what to do.

@@ -2,8 +2,9 @@
 """Runs ``umbp reset``: begins a new epoch for all namespaces of a pool and of its disk.
 
 Every key has its epoch, and an engine reads its epoch file for each new request. So a reset needs
-no port, and no engine to answer. The engines of a server follow the file beside its socket, and
-those of ``memory`` the one on their disk. See ``umbp.backends.sharing.epochs``.
+no port. The engines of a server follow the file beside its socket, and those of ``memory`` the one
+on their disk. See ``umbp.backends.sharing.epochs``, and ``umbp.backends.epoch_followers`` for how
+they confirm a reset.
 """
 
 import contextlib
@@ -19,6 +20,7 @@ from umbp.backends.cache.disk.folder import DiskFolder, find_folders, is_locked,
 from umbp.backends.cache.disk.mounts import missing_mount
 from umbp.backends.cache.disk.survey import epochs
 from umbp.backends.epoch_file import EpochTable, read_table, reset_each
+from umbp.backends.epoch_followers import await_followers
 from umbp.backends.host.servers import SCHEME
 from umbp.backends.mori.server import address as standalone
 from umbp.backends.sharing.address import Address, default_epoch_path, default_servers
@@ -38,6 +40,9 @@ _VOLUME_S: Final = 120.0
 
 _SERVER_S: Final = 5.0
 """How long a server may take to pass a disk's reset on. It looks twice a second."""
+
+_ENGINES_S: Final = 20.0
+"""How long the engines may take to confirm a reset. Their volume may be slow."""
 
 _OTHER_POOLS: Final = (
     "for another pool, name the value of its option disk_path or address; the backends embedded "
@@ -79,6 +84,7 @@ class _Reset:
         # What this command has written to the files beside sockets. Servers may share one.
         self._tables: dict[Path, EpochTable] = {}
         self._folders: set[DiskFolder] = set()
+        self._unconfirmed: set[Path] = set()
 
     def pool(self, address: Address) -> None:
         """Resets a server's pool, and its disk. The server may have ended."""
@@ -92,7 +98,8 @@ class _Reset:
             return
         if path not in self._tables:
             self._tables[path] = reset_each(path)
-        self._say(f"reset the pool at {address}; {_reached(holders_of(path))}")
+        if self._is_confirmed(path, address):
+            self._say(f"reset the pool at {address}; {_reached(holders_of(path))}")
         if settings is None:
             if not standalone.ServerAddress(address.path).socket_files[1].exists():
                 self._fail(address, "its server has ended; if it had a disk, name that disk_path")
@@ -156,7 +163,9 @@ class _Reset:
             reset_each(folder.epoch_path)
             if source:
                 save_reset(source, folder)
-        users = self._await_users(folder, [source] if source else [])
+        paths = self._await_servers(folder, [source] if source else [])
+        users = {one for path in paths for one in holders_of(path)}
+        confirmed = [self._is_confirmed(path, folder.path) for path in paths]
         freed = sum(remove(path).size_bytes for path in folder.rank_folders().values())
         deleted = f"; deleted {format_size(freed)} that no engine had in use" * bool(freed)
         if foreign and _has_objects(folder, foreign):
@@ -164,10 +173,31 @@ class _Reset:
                 "an engine whose scheduler is on another host has KV here; run this command on "
                 "that host, which reaches all ranks"
             )
-        self._say(f"reset the disk in {folder.path}; {_reached(users)}{deleted}")
+        reached = f"; {_reached(users)}" * all(confirmed)
+        self._say(f"reset the disk in {folder.path}{reached}{deleted}")
 
-    def _await_users(self, folder: DiskFolder, known: Sequence[Path]) -> set[Holder]:
-        """Waits until each server with this disk has its epochs. Returns who follows these.
+    def _is_confirmed(self, path: Path, what: object) -> bool:
+        """Waits for the engines that follow an epoch file. Returns whether they keep no KV."""
+        if any(map(path.samefile, self._unconfirmed)):
+            return False
+        try:
+            followers = await_followers(path, time.monotonic() + _ENGINES_S)
+        except BackendError as error:
+            problems = [f"{error}; check its volume, or restart it, and repeat the reset"]
+        else:
+            problems = sorted(
+                f"umbp cannot empty vLLM's own prefix cache in {one}, because of --scheduler-cls "
+                "or --enable-return-routed-experts; restart that engine"
+                for one in followers
+                if one.keeps_kv
+            )
+        for problem in problems:
+            self._unconfirmed.add(path)
+            self._fail(f"an engine of {what}", problem)
+        return not problems
+
+    def _await_servers(self, folder: DiskFolder, known: Sequence[Path]) -> list[Path]:
+        """Waits until each server with this disk has its epochs. Returns the files that have them.
 
         ``known`` stands for the epoch file of a server that has not opened its own yet.
         """
@@ -186,10 +216,11 @@ class _Reset:
         except BackendError as error:
             self._fail(what, f"{error}; name that server's address")
         paths = {path for one in servers if not is_late(one) for path in one.epoch_paths}
-        users = {one for path in (folder.epoch_path, *known, *paths) for one in holders_of(path)}
-        if not (users or servers) and any(map(is_locked, folder.rank_folders().values())):
+        files = [folder.epoch_path, *known, *sorted(paths)]
+        is_seen = servers or any(map(holders_of, files))
+        if not is_seen and any(map(is_locked, folder.rank_folders().values())):
             self._fail(what, "this command cannot see its process; repeat it in that container")
-        return users
+        return files
 
     def _say(self, line: str) -> None:
         self.has_said = True

@@ -39,8 +39,13 @@ message_type {
 message_type {
   name: "Mark"
   field { name: "node_id" number: 1 type: TYPE_STRING }
-  field { name: "key" number: 2 type: TYPE_STRING }
+  field { name: "keys" number: 2 type: TYPE_STRING label: LABEL_REPEATED }
   field { name: "tier" number: 3 type: TYPE_UINT32 }
+}
+message_type { name: "Match" field { name: "node_id" number: 1 type: TYPE_STRING } }
+message_type {
+  name: "Matches"
+  field { name: "all" number: 1 type: TYPE_MESSAGE type_name: ".Match" label: LABEL_REPEATED }
 }
 message_type {
   name: "RouteQuestion"
@@ -112,13 +117,24 @@ class RpcChannel:
         self._call("UMBPMaster/Heartbeat", self._types["Client"](id=node_id))
 
     def add_marker(self, node_id: str) -> None:
-        """Adds a node's name to the master's index of external KV, if the node counts as alive."""
-        marker = self._types["Mark"](node_id=node_id, key=node_id, tier=_DRAM_TIER)
-        self._call("UMBPMaster/ReportExternalKvBlocks", marker)
+        """Adds a marker that has the name of its node."""
+        self.add_markers(node_id, [node_id])
 
-    def has_marker(self, node_id: str) -> bool:
-        """Returns whether a master has a node's marker, which it drops with the node's objects."""
-        return bool(self._call("UMBPMaster/MatchExternalKv", self._types["Key"](key=node_id)))
+    def add_markers(self, node_id: str, names: Sequence[str]) -> None:
+        """Adds names to the master's index of external KV, if their node counts as alive.
+
+        The master drops these *markers* together with the node's objects.
+        """
+        markers = self._types["Mark"](node_id=node_id, keys=names, tier=_DRAM_TIER)
+        self._call("UMBPMaster/ReportExternalKvBlocks", markers)
+
+    def has_marker(self, name: str) -> bool:
+        return bool(self.marked_nodes(name))
+
+    def marked_nodes(self, name: str) -> list[str]:
+        """Returns the ids of the nodes that have a marker."""
+        answer = self._call("UMBPMaster/MatchExternalKv", self._types["Key"](key=name))
+        return [one.node_id for one in self._types["Matches"].FromString(answer).all]
 
     def holds(self, name: str) -> bool:
         """Asks a node's peer service whether it has an object. This begins a read lease."""

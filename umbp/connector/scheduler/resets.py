@@ -2,7 +2,6 @@
 """Begins a new epoch after a reset here or in another engine, and after a change of the model."""
 
 import logging
-import secrets
 from collections.abc import Iterator
 from concurrent.futures import Future, wait
 from typing import Final
@@ -10,12 +9,15 @@ from typing import Final
 import attrs
 
 from umbp.backends.base import EpochSource
+from umbp.backends.own_epoch import random_epoch
 from umbp.connector.identity.epoch_watch import EpochWatch
 from umbp.connector.metadata import ModelChange
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.invalidation import Invalidation
 from umbp.connector.scheduler.retention import RetentionLink
+from umbp.connector.vllm_compat.scheduler import give_own_salt, is_isolated
 from umbp.errors import BackendError
+from umbp.fsm import RequestState
 
 logger = logging.getLogger(__name__)
 
@@ -27,6 +29,8 @@ _WAIT_S: Final = 0.002
 class Resets:
     """Changes the core's epoch. It is also umbp's ``PinOwner`` for vLLM's own resets.
 
+    ``keeps_kv`` says that umbp cannot always empty vLLM's own cache.
+
     Attributes:
         model_version: Of the last ``ModelChange``. After one, the engine shares no epoch, and
             follows only the resets of all namespaces, as by ``umbp reset``.
@@ -37,18 +41,23 @@ class Resets:
     _retention: RetentionLink
     _shared_epoch: EpochSource | None
     _invalidation: Invalidation
+    _keeps_kv: bool = False
     model_version: int = attrs.field(default=0, init=False)
     last_job_id: int = attrs.field(default=0, init=False)
     _common_epoch: int = attrs.field(default=0, init=False)
     # The reads of the epoch that new requests wait for, and the newest unless a step has waited.
-    _reads: dict[Future[None], set[str]] = attrs.field(factory=dict, init=False)
-    _new_read: Future[None] | None = attrs.field(default=None, init=False)
+    _reads: dict[Future[int | None], set[str]] = attrs.field(factory=dict, init=False)
+    _new_read: Future[int | None] | None = attrs.field(default=None, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        if isinstance(self._shared_epoch, EpochWatch):
+            self._shared_epoch.follow(keeps_kv=self._keeps_kv)
 
     def reset(self, *, has_old_kv: bool) -> bool:
         """Begins a new epoch, which hides all stored KV from lookups.
 
-        Returns False if engines share an epoch and umbp could not change it. ``has_old_kv`` says
-        whether vLLM's own cache may still have KV from before the reset.
+        Returns False if engines share an epoch and umbp could not change it for all. ``has_old_kv``
+        says whether vLLM's own cache may still have KV from before the reset.
         """
         epoch = None
         if self._shared_epoch is not None:
@@ -67,7 +76,7 @@ class Resets:
         if self._shared_epoch is None:
             return None
         if self.model_version:
-            return secrets.randbits(52) if self._read_common() != self._common_epoch else None
+            return random_epoch() if self._read_common() != self._common_epoch else None
         epoch = self._shared_epoch.current()
         return epoch if epoch != self._driver.core.epoch else None
 
@@ -86,7 +95,8 @@ class Resets:
     def arrived(self, request_id: str) -> None:
         """Starts a read of the shared epoch file, for which a new request will wait.
 
-        So the request sees every reset that has ended before it came. It waits for no late read.
+        So the request also sees a reset that has waited for no engine, such as the deletion of the
+        disk's folder. It waits for no late read.
         """
         if isinstance(self._shared_epoch, EpochWatch):
             self._new_read = read = self._shared_epoch.read_again()
@@ -110,7 +120,7 @@ class Resets:
         vLLM has already searched its own cache, which umbp empties after this step. If it cannot
         (``can_evict``), it follows the reset at once instead.
         """
-        if self._is_reading(request_id):
+        if self._is_reading(request_id) or self._isolate(request_id):
             return True
         has_reset = self.newer_epoch() is not None
         if has_reset and not can_evict:
@@ -126,6 +136,22 @@ class Resets:
             and not watch.is_late()
         )
 
+    def _isolate(self, request_id: str) -> bool:
+        """Keeps the new requests from all KV if a reset may have gone unseen.
+
+        Returns whether that has changed this request, for which vLLM must then search again.
+        """
+        watch, requests = self._shared_epoch, self._driver.core.requests
+        if not (isinstance(watch, EpochWatch) and watch.may_miss_a_reset()):
+            return False
+        context = requests[request_id]
+        if context.state is not RequestState.QUEUED or is_isolated(context.source):
+            return False
+        for one in requests.values():  # All at once, because this wait closes the queue.
+            if one.state is RequestState.QUEUED:
+                give_own_salt(one.source)
+        return True
+
     def model_changed(self, change: ModelChange) -> None:
         """Moves to a random epoch that has no objects and that no other engine knows, and warns.
 
@@ -137,7 +163,7 @@ class Resets:
         if not self._common_epoch:
             self._common_epoch = self._read_common()
         has_old_kv = change.has_old_kv or core.local_cache_is_stale
-        self._invalidation.raise_epoch(secrets.randbits(52), has_old_kv=has_old_kv)
+        self._invalidation.raise_epoch(random_epoch(), has_old_kv=has_old_kv)
         if core.local_cache_is_stale:
             then = "call reset_prefix_cache with reset_connector=True to drop vLLM's old KV"
         else:

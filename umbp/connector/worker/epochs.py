@@ -7,6 +7,7 @@ from concurrent.futures import wait
 import attrs
 
 from umbp.backends.base import EpochSource, WorkerPool
+from umbp.backends.own_epoch import OwnEpoch
 from umbp.backends.shared_epoch import EpochStart, FollowsEpochs
 from umbp.connector.identity.epoch_watch import LATE_S, EpochWatch
 from umbp.connector.metadata import StepMetadata
@@ -30,6 +31,10 @@ class WorkerEpochs:
     _host_count: int
     current: int | None = attrs.field(default=None, init=False)
     follows_shared: bool = attrs.field(default=True, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        if isinstance(self._shared, OwnEpoch):
+            self._shared = None  # Only the scheduler's steps tell this epoch.
 
     def enter(self, metadata: StepMetadata) -> None:
         """Switches to a step's epoch, and lets the pool free the objects of the previous epoch.

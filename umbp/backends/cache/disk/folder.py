@@ -4,6 +4,7 @@
     umbp-uidN/
         format                    the number of the newest format in here, as text
         epoch, epoch.spared       see ``umbp.backends.shared_epoch``
+        epoch.followers           empty; see ``umbp.backends.epoch_followers``
         epoch-E                   empty; a scheduler on another host is in epoch E; see ``epochs``
         manifests/NAMESPACE.json  what a namespace stands for, and which releases have written it
         dpD-ofN.plan              what the N ranks of an engine write next; see ``ranks``
