@@ -429,15 +429,14 @@ def test_the_reset_command_under_load_gives_no_wrong_token_and_outlasts_a_crash(
     before = [tokens, new_prompt()]
     cached(pair[1], before[1])
     wait_for(lambda: on_disk() == 2 * BLOCKS, "the disk has both prompts")
-    doomed = [*host.servers(), *(engine.process_id for engine in pair)]
-    for process_id in doomed:
-        os.kill(process_id, signal.SIGSTOP)
-    with run_reset(host) as command:
-        assert command.wait() == 0
-    os.kill(doomed[0], signal.SIGKILL)
+    (server,) = host.servers()
+    os.kill(server, signal.SIGSTOP)
     for engine in pair:
         engine.kill()
-    wait_for(lambda: has_ended(doomed[0]), "the server is dead")
+    with run_reset(host) as command:
+        assert command.wait() == 0
+    os.kill(server, signal.SIGKILL)
+    wait_for(lambda: has_ended(server), "the server is dead")
     shutil.rmtree(host.folder / f"umbp-{os.getuid()}")
     assert used_bytes(tmp_path / "kv") > 2 * BLOCKS * OBJECT_BYTES
     with contextlib.closing(host.start(settings)) as engine:

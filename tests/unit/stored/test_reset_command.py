@@ -21,6 +21,7 @@ from waiting import until
 from umbp.backends import epoch_file
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.backends.epoch_file import read_table
+from umbp.backends.epoch_followers import FollowerLock
 from umbp.backends.memory import MemoryBackend
 from umbp.backends.sharing.messages import POLL_S
 from umbp.backends.sharing.options import SharedOptions
@@ -169,6 +170,20 @@ def test_either_name_reaches_the_engines_and_the_disk_of_a_server(host, reset, t
     assert f"{os.getpid()} (" in said
     # The host has crashed, and only the disk is left.
     assert read_table(open_folder(host.folder / "disk").epoch_path).epoch_of(NAMESPACE) == after
+
+
+@pytest.mark.slow
+def test_either_name_fails_once_for_an_engine_that_does_not_confirm(host, reset, monkeypatch):
+    monkeypatch.setattr(command, "_ENGINES_S", 0.05)
+    host.serve(**host.disk())
+    source = epoch_of(host)
+    lock = FollowerLock(source.path, NAMESPACE, keeps_kv=False)
+    lock.move_to(source.number, creates=True)
+    for name in (host.address, host.folder / "disk"):
+        said = reset(name, status=1)
+        assert (said.count("did not confirm"), "reached" in said) == (1, False)
+    lock.release()
+    assert "reached" in reset(host.address)
 
 
 @pytest.mark.slow
