@@ -6,15 +6,16 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 2 * * 0"  # On Sundays.
+    - cron: "17 2 * * 0"  # On Sundays, for test-all.
+    - cron: "43 5 * * *"  # Daily, for next.
   workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  # With the event in its name, no push waits for the weekly run or replaces it.
-  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  # With the event in its name, no push waits for a scheduled run or replaces it.
+  group: ${{ github.workflow }}-${{ github.event.schedule || github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
@@ -47,7 +48,7 @@ jobs:
           include-hidden-files: true
 
   test-all:
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    if: github.event.schedule == '17 2 * * 0' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-22.04
     timeout-minutes: 350  # It takes up to three hours on two cores. GitHub allows six.
     steps:
@@ -76,5 +77,31 @@ jobs:
         if: failure()
         with:
           name: logs
+          path: .envs/logs
+          include-hidden-files: true
+
+  # umbp refuses a new release of vLLM, so its port must begin on the day of that release.
+  next:
+    if: github.event.schedule == '43 5 * * *' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-22.04
+    timeout-minutes: 150
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: |
+            3.10
+            3.14
+      - name: Make room for the environments
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - name: Run make next
+        run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" make next
+      - uses: actions/upload-artifact@v5
+        if: always()  # The verdict also lists what a release that passes has changed.
+        with:
+          name: next
           path: .envs/logs
           include-hidden-files: true

@@ -319,11 +319,20 @@ def test_the_hooks_of_git_use_the_same_ruff():
     assert pins == {line for line in lines if line.startswith("ruff==")}
 
 
-def test_the_weekly_job_runs_all_tests_as_a_release_needs_them():
+def scheduled_job(days):
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
-    (schedule,) = workflow[True]["schedule"]  # YAML reads the key "on" as a boolean.
-    assert re.fullmatch(r"\d+ \d+ \* \* \d", schedule["cron"])
-    (job,) = (one for one in workflow["jobs"].values() if "'schedule'" in one["if"])
+    crons = [one["cron"] for one in workflow[True]["schedule"]]  # YAML reads "on" as a boolean.
+    (cron,) = (one for one in crons if re.fullmatch(rf"\d+ \d+ \* \* {days}", one))
+    (job,) = (one for one in workflow["jobs"].values() if f"schedule == '{cron}'" in one["if"])
+    return job
+
+
+def test_the_daily_job_judges_the_newest_vllm():
+    assert any(step.get("run", "").endswith(" make next") for step in scheduled_job(r"\*")["steps"])
+
+
+def test_the_weekly_job_runs_all_tests_as_a_release_needs_them():
+    job = scheduled_job(r"\d")
     command = re.search(r'make test-all REQUIRE="[^"]+"', (ROOT / "CONTRIBUTING.md").read_text())[0]
     assert any(command in step.get("run", "") for step in job["steps"])
     assert job["steps"][0]["with"]["fetch-depth"] == 0, "tests would skip the earlier releases"

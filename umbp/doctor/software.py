@@ -5,7 +5,7 @@ from typing import Final
 
 from umbp.backends.host.pci import gpus_on_bus
 from umbp.connector import vllm_compat
-from umbp.connector.vllm_compat.release import allows_any_release
+from umbp.connector.vllm_compat.release import INSTALL, allows_any_release
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
@@ -39,7 +39,7 @@ def vllm(host: Host, _: EnginePlan) -> Finding:
     problem = vllm_compat.why_unsupported(found[1])
     if problem is not None:
         level = warn if allows_any_release(host.environment) else fail
-        return level(problem, f"install {wanted}")
+        return level(problem, f"install {wanted}: {INSTALL}")
     here = " ".join(found)
     if not vllm_compat.is_released(found[1]):
         return warn(f"{here} is not a release", f"use {wanted}")

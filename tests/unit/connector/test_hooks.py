@@ -117,23 +117,21 @@ def test_a_vllm_whose_hashes_ignore_an_adapters_content_is_refused(change, monke
 
 
 @pytest.mark.parametrize(
-    ("version", "warns", "has_0_35"),
+    ("version", "warns"),
     [
-        ("0.35.0", False, True),
-        ("0.35.1+rocm700", False, True),
-        ("0.34.0.post1", False, False),
-        ("0.35.1rc1.dev255+gabc", True, True),
-        ("0.35.0rc2", False, False),
-        ("0.35.0rc2.dev3", True, False),
-        ("0.1.dev19262", True, False),
-        ("dev", True, False),
+        ("0.35.0", False),
+        ("0.35.1+rocm700", False),
+        ("0.34.0.post1", False),
+        ("0.35.1rc1.dev255+gabc", True),
+        ("0.35.0rc2", False),
+        ("0.35.0rc2.dev3", True),
+        ("0.1.dev19262", True),
+        ("dev", True),
     ],
 )
-def test_an_unreleased_build_gets_one_warning(version, warns, has_0_35, monkeypatch, caplog):
+def test_an_unreleased_build_gets_one_warning(version, warns, monkeypatch, caplog):
     monkeypatch.setattr(vllm, "__version__", version)
     release._warn_of_build.cache_clear()
     for _ in range(2):
         vllm_compat.check_release()
     assert caplog.text.count(f"vLLM {version} is an unreleased build") == warns
-    assert release.contains_release(version, (0, 35)) == has_0_35
-    assert release.contains_release(version, release.OLDEST)

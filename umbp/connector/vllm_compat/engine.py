@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from umbp.connector.vllm_compat.patching import calling_object, intercept_class
-from umbp.connector.vllm_compat.release import installed_has, release_of, why_refused
+from umbp.connector.vllm_compat.release import installed_has, why_refused
 from umbp.errors import ConfigError
 
 
@@ -184,11 +184,7 @@ def spoils_states_inside_blocks(vllm_config: Any) -> bool:
 
     With asynchronous scheduling, vLLM 0.31 caches that state again after one more token.
     """
-    import vllm
-
-    release = release_of(vllm.__version__)
-    is_old = release is not None and release < (0, 32)
-    return is_old and bool(vllm_config.scheduler_config.async_scheduling)
+    return not installed_has(0, 32) and bool(vllm_config.scheduler_config.async_scheduling)
 
 
 def has_auxiliary_outputs(vllm_config: Any) -> bool:

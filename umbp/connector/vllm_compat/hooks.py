@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from umbp.connector.vllm_compat.release import NEWEST, OLDEST, SUPPORTED, contains_release
+from umbp.connector.vllm_compat.release import INSTALL, NEWEST, OLDEST, contains_release
 from umbp.errors import ConfigError
 
 
@@ -516,7 +516,7 @@ def check_hooks(vllm_config: Any) -> None:
         if hook.need is Need.ENGINE or has_lora:
             raise ConfigError(
                 f"vLLM {vllm.__version__} lacks {name}, which umbp needs to {hook.purpose}; "
-                f"install a release of vLLM from {SUPPORTED}, or a newer umbp"
+                f"install a newer umbp, or a supported release with `{INSTALL}`"
             )
 
 

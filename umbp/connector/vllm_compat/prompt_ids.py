@@ -13,7 +13,6 @@ from typing import Any, Final
 
 from umbp.connector.vllm_compat.listed import listed_connectors
 from umbp.connector.vllm_compat.patching import intercept_class
-from umbp.connector.vllm_compat.release import installed_has
 
 _RENDERER: Final = "vllm.renderers.online_renderer"
 
@@ -23,11 +22,10 @@ def guard_chat_template(*, imports: bool = False) -> None:
 
     Without ``imports``, it patches vLLM's renderer only in a process that has imported that.
     """
-    if installed_has(0, 36):
-        module = importlib.import_module(_RENDERER) if imports else sys.modules.get(_RENDERER)
-        # This runs in engines without umbp, too. ``check_hooks`` refuses the others.
-        if hasattr(module, "_has_prompt_token_id_reuse_connector"):
-            _patch(module)
+    module = importlib.import_module(_RENDERER) if imports else sys.modules.get(_RENDERER)
+    # A nightly build may have the check before it has the mark of 0.36.
+    if hasattr(module, "_has_prompt_token_id_reuse_connector"):
+        _patch(module)
 
 
 @functools.cache

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
 from umbp.connector.vllm_compat.patching import calling_object, intercept, intercept_class
+from umbp.connector.vllm_compat.release import build_name
 from umbp.errors import ConfigError
 
 T = TypeVar("T")
@@ -242,10 +243,8 @@ def attention_kernels(runner: Any) -> list[dict[str, Any]]:
 
 
 def full_version() -> str:
-    """Returns the version of vLLM, such as "0.35.1+rocm"."""
-    import vllm
-
-    return str(vllm.__version__)
+    """Returns what identifies this build of vLLM in a manifest."""
+    return build_name()
 
 
 def local_folder(name: str, revision: str | None) -> Path | None:

@@ -55,7 +55,7 @@ class UnfilledBlocks:
             if late_tokens and group_kind(spec).is_state:
                 cache = functools.partial(self._cache_states, group)
                 enter(intercept(group, "cache_blocks", cache))
-                if installed_has(0, 35):
+                if hasattr(group, "cache_blocks_on_free"):  # Since 0.35.
                     enter(intercept(group, "cache_blocks_on_free", cache))
 
     def close(self) -> None:
