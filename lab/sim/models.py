@@ -276,6 +276,7 @@ def _transfer_config(options: EngineOptions) -> Any:
         "kv_connector": "SiblingConnector",
         "kv_connector_module_path": "lab.sim.sibling",
         "kv_role": "kv_both",
+        "kv_connector_extra_config": {"canonical_kv": True},
     }
     connectors = [other, ours] if options.sibling.is_first else [ours, other]
     policy = options.sibling.load_policy

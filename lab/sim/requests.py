@@ -11,6 +11,7 @@ from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
 from vllm.v1.request import Request
 
 from lab.sim.text import IMAGE_TOKEN, VIDEO_TOKEN, Text
+from umbp.connector.vllm_compat.media_names import MARK
 
 _MODALITIES: Final = {VIDEO_TOKEN: "video", IMAGE_TOKEN: "image"}
 
@@ -52,7 +53,7 @@ def media_in(prompt: Sequence[int]) -> list[MultiModalFeatureSpec]:
         if modality := _MODALITIES.get(token):
             position = PlaceholderRange(offset, length)
             digest = hashlib.sha256(modality.encode()).hexdigest()
-            items.append(MultiModalFeatureSpec(None, modality, digest, position))
+            items.append(MultiModalFeatureSpec(None, modality, digest + MARK, position, digest))
         offset += length
     return items
 

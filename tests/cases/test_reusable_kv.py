@@ -29,6 +29,7 @@ from lab.sim.text import VIDEO_TOKEN, text_of
 from umbp.connector.identity import settings
 from umbp.connector.reporting.metric_table import returned
 from umbp.connector.scheduler.reusable import ALL, ReusableKv
+from umbp.connector.vllm_compat.media_names import MARK
 from umbp.connector.vllm_compat.positions import Positions
 from umbp.keys import PREFIX_BYTES
 from umbp.retention.policy import RetentionPolicy
@@ -54,7 +55,13 @@ def item(offset, length=12, name="cat", modality="image", grid=None):
     if grid is not None:
         field = MultiModalFieldElem(torch.tensor([1, *grid]), MultiModalBatchedField())
         data = MultiModalKwargsItem({"image_grid_thw": field})
-    return MultiModalFeatureSpec(data, modality, digest(name), PlaceholderRange(offset, length))
+    position = PlaceholderRange(offset, length)
+    return MultiModalFeatureSpec(data, modality, digest(name) + MARK, position, digest(name))
+
+
+def named(name, offset=18):
+    """Returns an item whose hash has come from another front end, or from a client."""
+    return dataclasses.replace(item(offset), identifier=name, mm_hash=name)
 
 
 def digest(content):
@@ -387,20 +394,31 @@ def hashes_in_new_engine(*items, **fields):
     "identifier", ["{}", "content:{}", "uuid:umbp-{}", "umbp-{}", "{}@1", "{0}{0}"]
 )
 def test_adjacent_items_with_digests_keep_the_hashes_of_vllm(identifier):
-    first = dataclasses.replace(item(4, 6), identifier=identifier.format(digest("cat")))
+    text = identifier.format(digest("cat"))
+    first = dataclasses.replace(item(4, 6), identifier=text + MARK, mm_hash=text)
     ours, of_vllm = hashes_in_new_engine(first, item(10, 6))
     assert ours == of_vllm
 
 
 def test_the_digest_counts_and_not_the_adapter_before_it():
-    image = dataclasses.replace(item(18), identifier=f"red:{digest('cat')}", mm_hash=digest("cat"))
+    image = dataclasses.replace(item(18), identifier=f"red:{digest('cat')}{MARK}")
     ours, of_vllm = hashes_in_new_engine(image)
     assert ours == of_vllm
 
 
-@pytest.mark.parametrize("name", ["clip-0", "uuid:clip-0", f"uuid:{digest('a path')}"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "clip-0",
+        "uuid:clip-0",
+        digest("x"),
+        f"content:{digest('x')}",
+        f"umbp-{digest('x')}",
+        digest("x") + MARK,
+    ],
+)
 def test_a_name_that_reaches_the_engine_counts_only_in_this_engine(name):
-    image = dataclasses.replace(item(18), identifier=name)
+    image = named(name)
     (first, of_vllm), (second, _) = hashes_in_new_engine(image), hashes_in_new_engine(image)
     assert first[:4] == second[:4] == of_vllm[:4]
     assert len({*first[4:], *second[4:], *of_vllm[4:]}) == 3 * len(first[4:])
@@ -413,10 +431,36 @@ def test_so_does_a_name_in_a_later_piece_of_a_streaming_prompt():
     last_hashes = set()
     for _ in range(2):
         request = start(prunes_videos=False).add(text(8), 1, resumable=True).source
-        request.mm_features.append(dataclasses.replace(item(8), identifier="clip-0"))
+        request.mm_features.append(named("clip-0", 8))
         request.append_output_token_ids(text(12))
         last_hashes.add(request.block_hashes[-1])
     assert len(last_hashes) == 2
+
+
+def test_a_digest_in_a_later_piece_of_a_streaming_prompt_gets_the_hashes_of_vllm():
+    engine = start(prunes_videos=False)
+    request = engine.add(text(8), 1, resumable=True).source
+    request.mm_features.append(item(8))
+    request.append_output_token_ids(text(12))
+    assert request.mm_features[0].identifier == digest("cat")
+    hashes, request.block_hashes = request.block_hashes, []
+    assert hashes == engine.world.model.hasher(request)
+
+
+def test_a_digest_that_has_come_as_a_name_counts_only_in_this_engine():
+    """vLLM's encoder cache may have the embeddings of other data under it."""
+    engine = start(prunes_videos=False)
+    engine.add(text(49), 1, mm_features=[named(digest("cat"))])
+    for name, is_shared in (("cat", False), ("dog", True)):
+        request = engine.add(text(49), 1, mm_features=[item(18, name=name)]).source
+        assert (request.block_hashes == hashes_in_new_engine(item(18, name=name))[0]) == is_shared
+
+
+def test_the_samples_of_one_prompt_may_share_their_items():
+    items = [item(18)]
+    engine = start(prunes_videos=False)
+    first, second = (engine.add(text(49), 1, mm_features=items).source for _ in range(2))
+    assert first.block_hashes == second.block_hashes == hashes_in_new_engine(item(18))[1]
 
 
 @pytest.mark.parametrize("salt", [None, "tenant"])

@@ -20,6 +20,7 @@ LOSING = {
     "kv_connector": "LosingConnector",
     "kv_connector_module_path": "served_plugins",
     "kv_role": "kv_both",
+    "kv_connector_extra_config": {"canonical_kv": True},  # Only its failure may stop a store.
 }
 TRAINER_FLAGS = {
     "kv-transfer-config": multi(umbp(), LOSING),

@@ -176,8 +176,11 @@ class VisionEngine:
         """Answers a prompt, by default after emptying vLLM's own cache. ``fields`` change it."""
         from vllm import SamplingParams
 
+        from umbp.connector.vllm_compat.media_hashes import Names
+
         assert keeps_cache or self.llm.reset_prefix_cache()
         side = self._scheduler.connector.scheduler_side
+        side._options.reusable._names = Names()  # Only hits that another engine would get count.
         before = side.counters()["tokens_stored"]
         request = request_of(parts, self._token_pixels, text_seed, media_seed) | fields
         sampling = SamplingParams(temperature=0, max_tokens=12, ignore_eos=True)

@@ -59,8 +59,12 @@ from umbp.connector.vllm_compat.idle_steps import IdleSteps
 from umbp.connector.vllm_compat.last_steps import store_before_shutdown
 from umbp.connector.vllm_compat.listed import engine_config
 from umbp.connector.vllm_compat.lora import check_adapter_hashes
+from umbp.connector.vllm_compat.media_names import name_media_by_content
 from umbp.connector.vllm_compat.nodes import promise_fingerprints
-from umbp.connector.vllm_compat.other_connectors import beside_other_connectors
+from umbp.connector.vllm_compat.other_connectors import (
+    beside_other_connectors,
+    watch_other_connectors,
+)
 from umbp.connector.vllm_compat.pauses import VllmPause
 from umbp.connector.vllm_compat.pipeline import is_before_last_pp_rank, late_state_tokens
 from umbp.connector.vllm_compat.prompt_ids import guard_chat_template
@@ -310,6 +314,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._patches.enter_context(watch_steps(self.scheduler_side, self, kv_cache_manager))
         can_undo = why_steps_are_final(self._vllm_config, self._kv_cache_config) is None
         self._patches.enter_context(beside_other_connectors(self._loads, can_undo_steps=can_undo))
+        self._patches.enter_context(watch_other_connectors(self, self.scheduler_side))
         self._patches.enter_context(wrap_calls(calling_executor()))
         if self._is_lasting:
             self._patches.enter_context(store_before_shutdown(self.scheduler_side))
@@ -591,3 +596,4 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
 unwrap_config_errors()
 guard_embeddings()
 guard_chat_template()
+name_media_by_content()

@@ -51,6 +51,7 @@ def register() -> None:
             check_each_engine_config(_accept_configuration, _check_arguments)
             guard_embeddings()
             guard_chat_template()
+            name_media_by_content()  # Ray Serve makes the configuration in another process.
             _patch_imported()
 
 
@@ -184,7 +185,7 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
 
     connector: Any = KVConnectorFactory.get_connector_class(transfer)
     guard_chat_template(imports=True)
-    name_media_by_content()
+    name_media_by_content(imports=True)
     _log_own_names(vllm_config)
     from umbp.connector.start.config import options_beside_connectors
     from umbp.connector.start.host_pools import warn_of_gpu_tables

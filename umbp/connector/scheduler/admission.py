@@ -12,6 +12,7 @@ from umbp.connector.metadata import PlanPart, TransferPlan, pack_ids
 from umbp.connector.scheduler import facts
 from umbp.connector.scheduler.admission_options import AdmissionOptions
 from umbp.connector.scheduler.capacity_misses import CapacityMisses
+from umbp.connector.scheduler.doubtful import DoubtfulKv
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.miss_explainer import MissExplainer
 from umbp.connector.scheduler.overlap import OverlapPlanner
@@ -59,6 +60,7 @@ class Admission:
     _overlap: OverlapPlanner | None
     _capacity_misses: CapacityMisses
     _explainer: MissExplainer | None
+    _doubtful: DoubtfulKv
     # The requests that have got blocks in the step that vLLM is planning, and whether any computes.
     admitted: list[RequestContext] = attrs.field(factory=list, init=False)
     _any_computes: bool = attrs.field(default=False, init=False)
@@ -172,7 +174,8 @@ class Admission:
                 if unstored and had_kv:
                     handed_over.append(context)
             # A later piece of a streaming prompt can lower the limit of the lookup.
-            end = 0 if is_isolated(request) else self._options.reusable.end_tokens(request)
+            stores_nothing = is_isolated(request) or request in self._doubtful
+            end = 0 if stores_nothing else self._options.reusable.end_tokens(request)
             limit = None if end == ALL else end
             self._driver.give(
                 ComputeAdmitted(context.request_id, computed, unstored, store_end, limit)

@@ -14,6 +14,7 @@ new weights      all                   all            go on with a cache salt of
 a lost step      all                   from that step go on with a salt, or load again
 a failed load    the hashes from there these hashes   compute them again, or go on with a salt
 another adapter  the requests' hashes  these hashes   start again, without the step's token
+a doubtful load  nothing               their hashes   go on, and store nothing
 ================ ===================== ============== ==========================================
 
 Only the first two also hide what the pool has, by a new epoch. ``lazy`` polls that epoch to cancel
@@ -27,6 +28,7 @@ import attrs
 
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.scheduler.block_pool import BlockPins
+from umbp.connector.scheduler.doubtful import DoubtfulKv
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.records import Start
@@ -94,6 +96,13 @@ class Invalidation:
             context = self._driver.core.requests.get(request.request_id)
             if context is not None and context.source is request and context.is_admitted:
                 self._driver.give(KvRejected(request.request_id, None))
+
+    # ------------------------------------------------------------ a doubtful load
+
+    def drop_doubtful(self, doubtful: DoubtfulKv) -> None:
+        """Gives up the unsent stores that may copy doubtful KV. Call this before each message."""
+        doubtful.follow()
+        self._driver.withdraw_stores(doubtful.is_in)
 
     # ------------------------------------------------------------ a failed load
 

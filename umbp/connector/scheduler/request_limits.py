@@ -18,7 +18,8 @@ _STORE: Final = ("max_offload_tokens", "lmcache.max_offload_tokens")
 
 def load_limit(request: Request) -> int | None:
     """Returns how many tokens a request may load, or None if it has no readable limit."""
-    return _tokens(_params(request).get(_LOAD))
+    params = _params(request)
+    return 0 if params.get("lmcache.skip_load") else _tokens(params.get(_LOAD))
 
 
 def store_limit(request: Request) -> int | None:

@@ -5,18 +5,22 @@ KV is reusable if its block hashes name all that it depends on, and if vLLM goes
 it would after computing it. contributing/rare-cases.md explains when this fails.
 """
 
-import secrets
 import sys
+import weakref
 from typing import Final
 
 import attrs
 
 from umbp.connector.scheduler.views import Request
-from umbp.connector.vllm_compat.media_hashes import hash_media, is_hashed_alone
+from umbp.connector.vllm_compat.media_hashes import Names, hash_media, is_hashed_alone
 from umbp.connector.vllm_compat.positions import Positions
 from umbp.connector.vllm_compat.scheduler import give_own_salt
+from umbp.connector.vllm_compat.tags import hash_tags
 
 ALL: Final = sys.maxsize
+
+_ARRIVED: Final[weakref.WeakSet[Request]] = weakref.WeakSet()
+"""The requests that have their hashes. An engine may have several connectors of umbp."""
 
 
 @attrs.define(eq=False)
@@ -27,7 +31,7 @@ class ReusableKv:
     """
 
     _positions: Positions = attrs.Factory(Positions)
-    _secret: str = attrs.field(factory=lambda: secrets.token_hex(16), init=False, repr=False)
+    _names: Names = attrs.field(factory=Names, init=False, repr=False)
 
     @property
     def limits_gpu_hits(self) -> bool:
@@ -35,17 +39,21 @@ class ReusableKv:
         return self._positions.are_pruned
 
     def arrive(self, request: Request) -> None:
-        """Gives a request other block hashes, if vLLM's do not name all that its KV depends on.
+        """Gives a request other block hashes, if vLLM's do not name its tags and all its inputs.
 
         Otherwise, other requests would find its blocks in vLLM's own cache, and store them. Call
         this before vLLM looks for the request's blocks.
         """
         items = request.mm_features
+        if not (items or request.resumable or request.kv_transfer_params) or request in _ARRIVED:
+            return
+        _ARRIVED.add(request)
+        hash_tags(request)
         if items or request.resumable:
             # A pruned model gives the same image other positions if another item follows it.
             is_alone = self._positions.are_pruned and len(items) == 1 and not request.resumable
             is_alone = is_alone and self._positions.keeps_layout(items[0])
-            hash_media(request, self._secret, is_alone=is_alone)
+            hash_media(request, self._names, is_alone=is_alone)
         if self._is_shifted(request):
             give_own_salt(request)
 

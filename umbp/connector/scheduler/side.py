@@ -28,6 +28,7 @@ from umbp.connector.scheduler.admission_options import AdmissionOptions
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.capacity_misses import CapacityMisses
 from umbp.connector.scheduler.disk_hits import DiskHits
+from umbp.connector.scheduler.doubtful import DoubtfulKv
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.gpu_blocks import GpuReuse
 from umbp.connector.scheduler.gpu_cache import VllmCache
@@ -227,6 +228,8 @@ class SchedulerSide:
             retention=self._link,
             overlap=self._overlap,
         )
+        group_count = 1 + max(group.index for group in rules.groups)
+        self._doubtful = DoubtfulKv(block_pool, group_count, unit)
         self._admission = Admission(
             self._driver,
             rules,
@@ -234,6 +237,7 @@ class SchedulerSide:
             self._overlap,
             self._capacity_misses,
             self._explainer,
+            self._doubtful,
         )
         reads = self._disk.reads if self._disk is not None else None
         self._finder = HitFinder(
@@ -299,10 +303,19 @@ class SchedulerSide:
         self._resets.follow_others()
         self._ignored_hints.look(request)
         warn_of_unreadable(request)
-        self._options.reusable.arrive(request)
+        self.hash_blocks(request)
         context = self._arrive(request)
         if self.adapters is not None and context.adapter is not None:
             self.adapters.name(context.adapter)
+        self._doubtful.queued(request)
+
+    def hash_blocks(self, request: Request) -> None:
+        """Puts a new request's tags and media into its block hashes. Only the first call counts."""
+        self._options.reusable.arrive(request)
+
+    def doubt_load(self, request: Request, inexact: str) -> None:
+        """Keeps all that builds on another connector's load for a request out of the pool."""
+        self._doubtful.loads(request, inexact)
 
     def _arrive(self, request: Request) -> RequestContext:
         adapter = None
@@ -323,6 +336,7 @@ class SchedulerSide:
         ``gpu_blocks.py`` calls it from inside vLLM's ``_get_local_prefix_cache_hit``, and vLLM's
         own call then takes the saved result. ``matched_tokens.py`` says how umbp decides.
         """
+        self._doubtful.asked(request, local_tokens)
         matched = self._reuse.take_matched(request, local_tokens) if self._reuse else None
         matched = matched or self._match(request, local_tokens)
         context = self.core.requests.get(request.request_id)
@@ -362,6 +376,7 @@ class SchedulerSide:
         context = self.core.requests.get(request.request_id)
         if context is not None:
             self._pins.follow(request, self._rules.own_lists(request.request_id))
+        self._doubtful.admitted(request, is_own_load=bool(external))
         self._admission.admit(context, block_ids, external)
         if context is not None and self._disk is not None:
             self._disk.reads.admitted(context)
@@ -387,6 +402,7 @@ class SchedulerSide:
         """
         if self.adapters is not None and request.lora_request is not None:
             self.adapters.ended(request)
+        self._doubtful.ended(request)
         context = self.core.requests.get(request.request_id)
         if context is None:
             return
@@ -425,6 +441,8 @@ class SchedulerSide:
         is_flushing = self._pause is not None and self._pause.keeps_kv
         starts = self._catch_up(output)
         self._stores.plan(output, starts, is_flushing=is_flushing)
+        if self._doubtful:
+            self._invalidation.drop_doubtful(self._doubtful)
         message, sent = self._message(output, starts, is_flushing=is_flushing)
         self._prefill.planned(self._outcomes.planned(output, message, sent, starts.admitted))
         return message

@@ -124,6 +124,7 @@ _ASK_RESTART: Final = "a way for a connector to reject a request's step, before 
 _ASK_FILLED: Final = "a cache that takes a block only after something has filled it"
 _ASK_RETRY: Final = "a queue for a request whose id an ended request still has"
 _ASK_CONTENT: Final = "a setting that hashes media by their content, whatever their names"
+_ASK_ORIGIN: Final = "a field that says whether the front end has hashed an item's content"
 _ASK_POSITIONS: Final = "the same positions after a hit as without one"
 _ASK_STATE: Final = "a streaming prompt that goes on from the state of its kept tokens"
 _ASK_QUEUE: Final = "a way to free blocks at their former place in the queue"
@@ -131,6 +132,7 @@ _ASK_QUEUE: Final = "a way to free blocks at their former place in the queue"
 _DROP_STATE: Final = "preempt a streaming prompt whose recurrent state is wrong"
 _HOLD_RETRY: Final = "hold a retry until the load of the aborted request with its id has ended"
 _BY_CONTENT: Final = "hash an image or a video by its content, and not by a client's name"
+_VOUCH: Final = "tell the engine which hashes of media are digests of their content"
 _LIMIT_HITS: Final = "end vLLM's own hit before a pruned video, with a copy of the request"
 _DROP_LATE: Final = "drop the hash of a state that earlier pipeline stages may not write"
 
@@ -262,7 +264,13 @@ HOOKS: Final = (
          where=f"{_HERE}retries.py", ask=_ASK_RETRY),
     # ---------------------------------------------------------------- images and videos
     Hook("renderers.base.BaseRenderer", _BY_CONTENT, _NAMES, Stake.TOKENS,
-         replaces="_process_mm_uuids", where=f"{_HERE}media_names.py", ask=_ASK_CONTENT),
+         replaces="_process_mm_uuids _process_multimodal", where=f"{_HERE}media_names.py",
+         ask=_ASK_CONTENT),
+    Hook("renderers.hf.HfRenderer", _VOUCH, _NAMES, Stake.HITS,
+         replaces="_apply_prompt_embeds_to_engine_input", where=f"{_HERE}media_names.py",
+         ask=_ASK_ORIGIN),
+    Hook("v1.engine.input_processor.InputProcessor", _VOUCH, _NAMES, Stake.HITS,
+         replaces="_get_mm_identifier", where=f"{_HERE}media_names.py", ask=_ASK_ORIGIN),
     Hook("multimodal.hasher", _BY_CONTENT, _NAMES, Stake.TOKENS, replaces="_get_image_id_bytes",
          where=f"{_HERE}media_names.py", ask=_ASK_CONTENT),
     Hook(_REQUEST, "hash named and overlapping items, and a lone pruned image, apart",
@@ -276,7 +284,17 @@ HOOKS: Final = (
          writes="_all_token_ids", where=_IN_SCHEDULER, ask=_ASK_POSITIONS),
     Hook(_REQUEST, _LIMIT_HITS, _REUSABLE, Stake.TOKENS, writes="prefix_cache_hit_limit",
          calls="get_max_cache_hit_length", since=(0, 34), where=_IN_SCHEDULER, ask=_ASK_POSITIONS),
+    # ---------------------------------------------------------------- tenants
+    Hook(_REQUEST, "hash requests with different tags of LMCache apart",
+         "cases/test_tenant_tags.py", Stake.SECURITY, calls="update_block_hashes",
+         writes="_block_hasher block_hashes cache_salt", where=f"{_HERE}tags.py",
+         ask="a way for a connector to add to a request's block hashes"),
     # ---------------------------------------------------------------- beside another connector
+    Hook("distributed.kv_transfer.kv_connector.v1.multi_connector.MultiConnector",
+         "hash a request before other connectors see it, and notice their loads",
+         "cases/test_doubtful_kv.py", Stake.TOKENS,
+         replaces="on_new_request update_state_after_alloc", where=_IN_OTHERS,
+         ask="a mark on the blocks that build on a connector's load"),
     Hook(_SCHEDULER, "survive the abort of a loading request that another connector keeps, too",
          _BESIDE, Stake.HANGS, replaces="_free_request _connector_finished _free_blocks",
          finds="Scheduler", where=_IN_OTHERS,

@@ -1,11 +1,15 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Mends what vLLM gets wrong when two connectors of a ``MultiConnector`` work on one request."""
+"""Lets umbp work on one request together with the other connectors of a ``MultiConnector``.
+
+It mends what vLLM gets wrong there, and tells umbp of the loads that it must not trust.
+"""
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Protocol
 
 from umbp.connector.vllm_compat.engine import preempts_failed_loads
+from umbp.connector.vllm_compat.exact_connectors import is_exact
 from umbp.connector.vllm_compat.listed import has_other_connector
 from umbp.connector.vllm_compat.patching import calling_object, intercept
 
@@ -28,6 +32,48 @@ def beside_other_connectors(
                 patches.enter_context(_hide_loading_requests(one))
             if not (can_undo_steps or preempts_failed_loads()):
                 patches.enter_context(_fail_spoiled_requests(scheduler))
+        yield
+
+
+class Listener(Protocol):
+    """What umbp must hear from the outermost connector."""
+
+    def hash_blocks(self, request: Any) -> None:
+        """Gives a new request the block hashes that all connectors must use."""
+
+    def doubt_load(self, request: Any, inexact: str) -> None:
+        """Says that some connector loads for a request. ``inexact`` names the doubtful ones."""
+
+
+@contextlib.contextmanager
+def watch_other_connectors(ours: object, listener: Listener) -> Iterator[None]:
+    """Patches the connector around ``ours``, if any, in the scheduler that is binding them.
+
+    If one connector is not known to be exact, all loads count as doubtful. An exact connector may
+    have stored what that one has brought.
+    """
+    scheduler = calling_object("vllm.v1.core.sched.scheduler", "Scheduler")
+    outer = ours if scheduler is None else scheduler.get_kv_connector()
+    others = (one for one in _connectors(outer) if type(one) is not type(ours))
+    inexact = " and ".join(type(one).__name__ for one in others if not is_exact(one))
+
+    def arrive(plain: Callable[..., Any], /, request: Any) -> Any:
+        listener.hash_blocks(request)  # A connector before umbp may look these up at once.
+        return plain(request)
+
+    def admit(
+        plain: Callable[..., Any], /, request: Any, blocks: Any, num_external_tokens: int
+    ) -> Any:
+        result = plain(request, blocks, num_external_tokens)
+        if num_external_tokens:
+            listener.doubt_load(request, inexact)
+        return result
+
+    with contextlib.ExitStack() as patches:
+        if outer is not ours:
+            patches.enter_context(intercept(outer, "on_new_request", arrive))
+            if inexact:
+                patches.enter_context(intercept(outer, "update_state_after_alloc", admit))
         yield
 
 
