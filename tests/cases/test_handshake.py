@@ -99,7 +99,7 @@ def test_adopted_kv_is_found_under_the_namespace_that_the_scheduler_hears(
     first.shutdown()
     earlier = first.greeting.identity.keyspace
     monkeypatch.setattr(
-        "umbp.connector.identity.engine.survey_disk", lambda *_: ((earlier.namespace,), "")
+        "umbp.connector.identity.engine.survey_disk", lambda *_: ((earlier.namespace,), "", 0)
     )
     if not adopts:
         monkeypatch.delattr("umbp.backends.host.pool.HostPool.adopt_namespaces")

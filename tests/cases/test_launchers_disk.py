@@ -10,17 +10,14 @@ from shared_rig import Host
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from waiting import PATIENCE_S, until
 
-from lab.releases import vllm_is_before
 from umbp.backends import epoch_file, shared_epoch
 from umbp.backends.base import TransferJob, TransferPart
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.connector.connector import UMBPConnector
-from umbp.connector.identity import engine, stored
+from umbp.connector.identity import engine
+from umbp.connector.identity.earlier import as_of_0_14
 
 pytestmark = pytest.mark.slow
-restores_old_kv = pytest.mark.skipif(
-    vllm_is_before(0, 32), reason="on vLLM 0.31, KV from before 0.15 is a miss"
-)
 
 LLM = {}
 SERVE = {"VLLM_USE_RUST_FRONTEND": "0"}
@@ -80,9 +77,9 @@ def start(rig_folder, host, monkeypatch):
             for name, value in variables.items():
                 patch.setenv(name, value)
             if is_old:
-                patch.setattr(engine, "common", dict)
-                patch.setattr(stored, "as_spelled_in", lambda *_: None)
+                patch.setattr(engine, "common", as_of_0_14)
                 patch.setattr(epoch_file.EpochTable, "after_reset", after_reset_of_0_9)
+            options.setdefault("disk_adopt", not is_old)
             rig = Engine(rig_folder, options={"capacity_bytes": 1 << 20} | disk | options)
             worker = UMBPConnector(rig.vllm_config(), KVConnectorRole.WORKER, rig.kv_cache_config())
             try:
@@ -101,7 +98,6 @@ def fill(start, *launchers, **options):
             old.store(number)
 
 
-@restores_old_kv
 def test_each_launcher_finds_the_kv_of_all_equal_ones(start):
     fill(start, LLM, SERVE, SPELLED, OTHER)
     for variables in (LLM, SERVE, SPELLED):
@@ -113,13 +109,37 @@ def test_each_launcher_finds_the_kv_of_all_equal_ones(start):
         assert rolled_back.found() == {2}
 
 
+@pytest.mark.parametrize("backend", ["memory", "shared"])
+def test_old_kv_is_a_miss_and_stays_for_the_option_and_for_a_rollback(start, host, backend):
+    pool = {"backend": backend} | (
+        {"address": host.options().address} if backend == "shared" else {}
+    )
+    fill(start, LLM, **pool)
+    with start(LLM, disk_adopt=False, **pool) as new:
+        assert (new.found(), new.identity.unadopted_bytes > 0) == (set(), True)
+        new.store(2)
+    with start(LLM, is_old=True, **pool) as rolled_back:
+        assert rolled_back.found() == {1}
+        rolled_back.store(3)
+    for adopts, found in ((False, {2}), (True, {1, 2, 3}), (False, {2})):
+        with start(LLM, disk_adopt=adopts, **pool) as new:
+            assert new.found() == found
+
+
+def test_old_and_new_engines_of_one_running_pool_share_no_kv(start, host):
+    pool = {"backend": "shared", "address": host.options().address}
+    with start(LLM, disk_adopt=False, **pool) as new, start(LLM, is_old=True, **pool) as old:
+        old.store(1)
+        new.store(2)
+        assert (old.found(), new.found()) == ({1}, {2})
+
+
 def test_the_start_line_names_only_what_separates(start):
     fill(start, OTHER)
     with start(LLM) as new:
         assert new.identity.summary.endswith("differs in environment.VLLM_FLOAT32_MATMUL_PRECISION")
 
 
-@restores_old_kv
 def test_a_launcher_keeps_its_own_kv_however_many_others_there_are(start):
     launchers = [{"VLLM_MAX_STOP_STRINGS": str(count)} for count in (5, 6, 7, 8, 9, 123457)]
     fill(start, *launchers)
@@ -130,7 +150,6 @@ def test_a_launcher_keeps_its_own_kv_however_many_others_there_are(start):
 
 @pytest.mark.parametrize("backend", ["memory", "shared"])
 @pytest.mark.parametrize("was_reset", [[LLM], [SERVE], [LLM, SERVE]], ids=str)
-@restores_old_kv
 def test_a_reset_of_0_9_holds_for_its_launcher_alone(start, host, backend, was_reset):
     fill(start, LLM, SERVE)
     wanted = {1, 2}
@@ -156,7 +175,6 @@ def test_a_reset_ends_the_kv_of_all_launchers_for_good(start):
         assert new.found() == {3}
 
 
-@restores_old_kv
 def test_a_server_has_the_earlier_kv_of_each_of_its_models(start, host):
     fill(start, SERVE, key_namespace="a")
     fill(start, SPELLED, SERVE, key_namespace="b")

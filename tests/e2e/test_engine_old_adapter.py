@@ -52,7 +52,7 @@ def served(request, engines, tmp_path_factory):
         json.loads(old.read_text())["manifest"],
         stored_hashes(disk, old.stem),
     )
-    options = {"disk_path": str(disk), "disk_capacity_bytes": 1 << 28}
+    options = {"disk_path": str(disk), "disk_capacity_bytes": 1 << 28, "disk_adopt": True}
     engine = engines.start(
         EngineSettings(
             options=options | {"report_dir": str(folder / "reports")},

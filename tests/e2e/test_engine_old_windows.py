@@ -45,6 +45,7 @@ def upgraded(engines, folder, described):
         "disk_path": str(folder / "kv"),
         "disk_capacity_bytes": 1 << 28,
         "disk_restore": "always",
+        "disk_adopt": True,
         "report_dir": str(folder / "reports"),
     }
     settings = EngineSettings(

@@ -4,6 +4,7 @@
 import model_changes as changes
 import pytest
 from engine import EngineSettings, full_blocks, prompt
+from ways_to_patch import WAYS
 
 pytestmark = pytest.mark.slow
 
@@ -39,6 +40,18 @@ def after_the_warm_up(_, change):
     CPUWorker.compile_or_warm_up_model = warm_up
 
 
+def patch_a_layer(_, way):
+    """Stays in place, but only in this engine's process."""
+    from vllm.model_executor.layers.linear import RowParallelLinear
+
+    WAYS[way](pytest.MonkeyPatch(), RowParallelLinear, "forward")
+
+
+def swap_the_class(model, _):
+    mlp = model.model.layers[0].mlp
+    mlp.__class__ = type("Steered", (type(mlp),), {"forward": changes.steered(type(mlp).forward)})
+
+
 @pytest.fixture(scope="module")
 def life(engines, tmp_path_factory):
     folder = tmp_path_factory.mktemp("plugins")
@@ -71,6 +84,7 @@ PLUGINS = [
             (after_the_load, changes.forward_of_layer),
             (after_the_load, changes.forward_of_class),
             (after_the_load, changes.function_of_torch),
+            (after_the_load, swap_the_class),
             (after_the_warm_up, changes.hook),
         )
     ),
@@ -84,6 +98,13 @@ def test_a_plugin_shares_no_kv_with_an_ordinary_engine(life, plain, way, change)
     assert (steered != plain, restored) == (True, 0)
     old, (_, restored) = life([TOKENS, new])
     assert (old, restored) == ((plain, COVERED), 0)
+
+
+@pytest.mark.xslow
+@pytest.mark.parametrize("way", ["partialmethod", "exec", "swapped __code__"])
+def test_a_patch_of_any_type_restores_no_ordinary_kv(life, plain, way):
+    ((steered, restored),) = life([TOKENS], patch_a_layer, way)
+    assert (steered != plain, restored) == (True, 0)
 
 
 @pytest.mark.xslow

@@ -108,6 +108,7 @@ def test_every_metric_is_on_the_dashboard_with_all_values_of_its_labels():
     }
     # The verdict includes the first. Prometheus has a history in place of the others.
     unshown = ("disk_has_unseen_misses", "recent_prompt_tokens", "fault_timestamp_seconds")
+    unshown += ("shares_no_kv", "disk_unadopted_bytes")  # Facts of the start, for ``umbp status``.
     assert missing == {f"vllm:umbp_{name}" for name in unshown}
 
 

@@ -336,6 +336,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             self._hit_source,
             self._kv_events,
             disk_tokens=self._disk_tokens,
+            identity=self._identity,
         )
         self._patches.callback(self._reports.log.close)
         if self._idle_steps.is_due:  # This is a server, and its statistics are on.

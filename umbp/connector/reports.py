@@ -12,13 +12,16 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from umbp.backends.base import OF_ALL_ENGINES, PoolStats
+from umbp.connector.identity.engine import Identity
 from umbp.connector.reporting.disk_tokens import DiskTokens
 from umbp.connector.reporting.kv_events import KVEvents
 from umbp.connector.reporting.metric_table import (
+    ALONE,
     COUNTED,
     DISK_TOKENS,
     MEASURED,
     PREFILL_SPEED,
+    UNADOPTED,
     WAIT_GAUGES,
 )
 from umbp.connector.reporting.recent import RecentTraffic
@@ -86,11 +89,16 @@ class SchedulerReports:
         kv_events: KVEvents | None = None,
         *,
         disk_tokens: DiskTokens | None = None,
+        identity: Identity | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._side = side
         self._kv_events = kv_events
         self._disk_tokens = disk_tokens
+        self._of_start = {
+            ALONE: int(identity is not None and "alone" in identity.manifest),
+            UNADOPTED: identity.unadopted_bytes if identity else 0,
+        }
         self._clock = clock
         self._reporter = _Reporter(backend, source, "scheduler ")
         self._due_s = clock()
@@ -167,6 +175,7 @@ class SchedulerReports:
             "blocks_quarantined": core.quarantine.count(core.now_s),
             "lookup_breaker_open": counters.get("lookup_breaker_open", 0),
             "epoch": core.epoch,
+            **self._of_start,
         }
         if self._disk_tokens is not None:
             self._disk_tokens.settle()

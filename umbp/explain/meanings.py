@@ -108,8 +108,17 @@ MEANINGS: Final = {
         "random, because umbp cannot know what the engine computes",
         "follow the warning at the engine's start, or remove object_key_prefix",
     ),
+    "layers": Meaning(
+        "fingerprint of the layers' classes and methods",
+        "run the same Python, vLLM, PyTorch, Transformers and plugins",
+    ),
+    "plugins": Meaning(
+        "a plugin that vLLM has loaded, and its version",
+        "install the same plugins in both, or name those to load in VLLM_PLUGINS",
+    ),
     "fixes": Meaning(
-        "marks an engine for which umbp 0.13 could store wrong KV", "run umbp 0.15 or later in both"
+        "rises with each release of umbp that no longer trusts earlier KV",
+        "run the same release of umbp in both",
     ),
     "other_ranks": Meaning(
         "where a rank differs from rank 0", "set up all hosts of an engine alike"

@@ -13,9 +13,11 @@ from prometheus_client.samples import Sample
 from umbp.connector.reporting.faults import Fault, Series
 from umbp.connector.reporting.figures import percent, tokens_by_source
 from umbp.connector.reporting.metric_table import (
+    ALONE,
     DISK_TOKENS,
     METRICS,
     PREFILL_SPEED,
+    UNADOPTED,
     Metric,
     reported_as,
 )
@@ -25,7 +27,7 @@ _BY_SOURCE: Final = "prompt_tokens_by_source_total"
 _USED: Final = {
     *("restored_tokens_total", "recent_prompt_tokens", "recent_prefill_tokens", "size_verdict"),
     *("pool_capacity_bytes", "pool_used_bytes", "disk_capacity_bytes", "disk_used_bytes"),
-    *("prefill_tokens_per_second", "fault_timestamp_seconds", "epoch"),
+    *("prefill_tokens_per_second", "fault_timestamp_seconds", "epoch", ALONE, UNADOPTED),
     *(fault.rule.series.name for fault in Fault),
 }
 _METRICS: Final = {

@@ -9,10 +9,12 @@ from urllib.parse import urlsplit
 import attrs
 
 from umbp.backends.disk_state import DiskState
+from umbp.connector.identity.earlier import HOW_TO_ADOPT
 from umbp.connector.reporting.faults import LATELY_S, Fault
 from umbp.connector.reporting.figures import prefill_shares, recent_tokens, saved_s
-from umbp.connector.reporting.metric_table import PREFILL_SPEED, SOURCES, recent
+from umbp.connector.reporting.metric_table import ALONE, PREFILL_SPEED, SOURCES, UNADOPTED, recent
 from umbp.connector.reporting.size_verdict import FIND_MISSES, SizeVerdict, verdict_of
+from umbp.options import format_size
 from umbp.status.engines import Engine, read_engines
 from umbp.status.pages import Page, Unread
 
@@ -156,6 +158,18 @@ def _faults(engines: Sequence[Engine]) -> tuple[list[SeenFault], list[SeenFault]
 
 
 def _notes(values: Mapping[str, int], engines: Sequence[Engine]) -> Iterator[str]:
+    if waiting := [one.values[UNADOPTED] for one in engines if one.values[UNADOPTED]]:
+        # Engines may share a disk, so a sum could count its KV twice.
+        yield (
+            f"{len(waiting)} of {len(engines)} engines have started with up to "
+            f"{format_size(max(waiting))} of KV on disk from an umbp before 0.16, which is a miss; "
+            f"{HOW_TO_ADOPT}."
+        )
+    if alone := sum(bool(one.values[ALONE]) for one in engines):
+        yield (
+            f"{alone} of {len(engines)} engines share no KV with others or with their own next "
+            "start. The warning at their start says why, and how key_namespace helps."
+        )
     is_new = values[recent("other")] > _NEW_SHARE * sum(recent_tokens(values).values())
     if is_new and verdict_of(values) is SizeVerdict.LARGE_ENOUGH:
         yield f"Most prompt tokens are new text, which no pool could restore. {FIND_MISSES}"

@@ -12,6 +12,7 @@ import attrs
 from umbp.backends.cache.disk.folder import DiskFolder, find_folders, is_locked
 from umbp.backends.cache.disk.formats import UNREADABLE
 from umbp.backends.cache.disk.survey import StoredKV, survey_ranks
+from umbp.connector.identity.earlier import is_earlier
 from umbp.connector.identity.fields import differences, name_differences
 from umbp.connector.identity.hiding import comparable
 from umbp.errors import ConfigError
@@ -55,7 +56,7 @@ class _Row:
             notes.append("unreadable" if kv.format == UNREADABLE else NEWER)
         elif kv and not kv.is_current:
             notes.append("from before a reset")
-        elif kv and kv.format == 1:
+        elif kv and (kv.format == 1 or _is_adoptable(kv.manifest)):
             notes.append("needs disk_adopt")
         return notes
 
@@ -89,6 +90,10 @@ class _Row:
             "differs_from": self.base.namespace.hex() if self.base and self.fields else None,
             "differences": self.fields,
         }
+
+
+def _is_adoptable(manifest: dict[str, Any] | None) -> bool:
+    return manifest is not None and is_earlier(manifest) and "alone" not in manifest
 
 
 def show_or_remove(directory: Path, *, removes: bool, namespace: str, as_json: bool) -> int:

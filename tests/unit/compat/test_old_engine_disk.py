@@ -62,6 +62,7 @@ def test_the_command_names_the_model_of_an_old_disk(disk, report, writer, capsys
     assert main(["disk", disk]) == 0
     shown = " ".join(capsys.readouterr().out.split())
     assert f"dp0-rank0 model {report['namespace'][:12]} 2 1 64 KiB {writer}" in shown
+    assert "needs disk_adopt" in shown
 
 
 def test_a_disk_keeps_each_release_that_has_written_a_namespace(disk, report, writer, capsys):

@@ -5,6 +5,7 @@ import contextlib
 import email.utils
 import http.server
 import json
+import re
 import subprocess
 import sys
 import threading
@@ -166,6 +167,23 @@ def test_the_engines_of_a_standalone_server_count_its_pool_once(serve, status):
 def test_engines_of_shared_should_report_one_pool(serve, status, pools, note):
     urls = serve(*(page(POOL if at < pools else {}, backend="shared") for at in range(3)))
     assert [note in one for one in status(*urls)["notes"]] == [True] * bool(note)
+
+
+@pytest.mark.parametrize(
+    ("gauges", "words"),
+    [
+        (
+            {"disk_unadopted_bytes": 3 << 30},
+            r"3 GiB .* no plugin or program .* \"disk_adopt\": true",
+        ),
+        ({"shares_no_kv": 1}, "share no KV .* key_namespace"),
+    ],
+    ids=["old KV", "random namespace"],
+)
+def test_a_note_says_why_a_disk_restores_nothing(serve, status, gauges, words):
+    found = status(*serve(page(POOL | gauges), page(POOL | dict.fromkeys(gauges, 0))))
+    (note,) = found["notes"]
+    assert re.match(f"1 of 2 engines .*{words}", note)
 
 
 @pytest.mark.parametrize("on_gpu", [0, 200])

@@ -50,7 +50,7 @@ def values(parts: Parts) -> dict[str, dict[str, object]]:
 def structure(parts: Parts) -> dict[str, object]:
     """Returns for each part a record of its class, its methods and its children."""
     versions = {
-        kind: [*map(identity, [kind, *_methods(kind).values()])]
+        kind: [*map(identity, [kind, *methods(kind).values()])]
         for kind in set(map(type, parts.values()))
     }
     return {
@@ -62,7 +62,7 @@ def structure(parts: Parts) -> dict[str, object]:
 def with_replaced_methods(parts: Parts) -> Iterator[tuple[str, object, list[object]]]:
     """Yields each path and part, with what the part itself has in place of methods."""
     # vLLM's ``CustomOp`` keeps the method of its choice in ``_forward_method``.
-    names = {kind: {*_methods(kind), "_forward_method"} for kind in set(map(type, parts.values()))}
+    names = {kind: {*methods(kind), "_forward_method"} for kind in set(map(type, parts.values()))}
     for path, part in parts.items():
         own = vars(part)
         yield path, part, [own[name] for name in sorted(names[type(part)].intersection(own))]
@@ -72,7 +72,7 @@ def hooks(part: object) -> list[object]:
     return [one for name in _HOOKS for one in vars(part).get(name, {}).values()]
 
 
-def _methods(kind: type) -> dict[str, Any]:
+def methods(kind: type) -> dict[str, Any]:
     """Returns the methods of a class by name, without those that all layers have."""
     # ``torch.compile`` patches ``Module`` when it first runs.
     bases = [base for base in reversed(kind.__mro__) if base not in torch.nn.Module.__mro__]

@@ -18,20 +18,20 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.sharing.options import SharedOptions
-from umbp.connector.identity import foreign, settings
-from umbp.connector.identity.attributes import parts_of
+from umbp.connector.identity import foreign, layers, settings
+from umbp.connector.identity.attributes import Parts, parts_of
+from umbp.connector.identity.earlier import FIXES
 from umbp.connector.identity.fields import differences
 from umbp.connector.identity.hiding import hidden
 from umbp.connector.identity.launchers import common
+from umbp.connector.identity.libraries import active_plugins
 from umbp.connector.identity.namespace import digest, model_parts, weights_digest
 from umbp.connector.identity.other_pools import OwnPool
-from umbp.connector.identity.stored import survey_disk
+from umbp.connector.identity.stored import Survey, survey_disk
 from umbp.connector.identity.weights import Weights, read_weights
 from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.vllm_compat import nodes, running
-from umbp.connector.vllm_compat.calls import starts_in_program
 from umbp.connector.vllm_compat.engine import lists_auxiliary_objects
-from umbp.connector.vllm_compat.release import installed_has
 from umbp.keys import KeySpace
 
 logger = logging.getLogger(__name__)
@@ -57,6 +57,7 @@ class Identity:
         summary: Text on the namespace and the disk, for the log line at the engine's start.
         earlier: Namespaces under which earlier releases have left this engine's KV on disk.
             See ``umbp.keys.in_other_epoch``.
+        unadopted_bytes: How much of their KV only lacks the option ``disk_adopt``.
         pool: Only on the first rank of an engine with backend ``shared``.
     """
 
@@ -64,6 +65,7 @@ class Identity:
     keyspace: KeySpace
     summary: str = ""
     earlier: tuple[bytes, ...] = ()
+    unadopted_bytes: int = 0
     pool: OwnPool | None = attrs.field(default=None, eq=False)
 
 
@@ -90,7 +92,7 @@ def identify_worker(
     begun_s = time.monotonic()
     parallel = vllm_config.parallel_config
     models = {} if worker is None else running.loaded_models(worker)
-    take_turns = _layers_take_turns(vllm_config)
+    parts, take_turns = parts_of(models), _layers_take_turns(vllm_config)
     # Elastic ranks start one after another, so they cannot exchange the fingerprints of experts.
     readable = {} if parallel.enable_elastic_ep else models
     weights = {name: read_weights(one, take_turns=take_turns) for name, one in readable.items()}
@@ -102,11 +104,13 @@ def identify_worker(
         "attention": None if worker is None else running.attention_kernels(worker.model_runner),
         "media": settings.media(vllm_config.model_config),
         "code": settings.code(models.values()),
+        "layers": layers.fingerprint(parts),
+        "fixes": FIXES,
     }
+    if plugins := active_plugins():
+        own["plugins"] = plugins
     by_kind, unknown_weights = _weights_by_kind(configured, vllm_config, weights)
-    own |= _caveats(config, vllm_config, models, unknown_weights)
-    if _had_wrong_kv(configured, vllm_config):
-        own["fixes"] = 1
+    own |= _caveats(config, vllm_config, parts if models else {}, unknown_weights)
     ranks = [(own, common(own), by_kind)]
     if worker is not None:
         across_engines = bool(shares_experts(vllm_config) and readable)
@@ -118,19 +122,19 @@ def identify_worker(
     seconds = time.monotonic() - begun_s + sum(one.load_seconds or 0 for one in weights.values())
 
     namespace, pool = digest(manifest), None
-    found: tuple[tuple[bytes, ...], str] = (), ""
+    found = Survey()
     if worker is None or config.topology.is_first_on_host(parallel.rank % config.rank_count):
         found = survey_disk(config, manifest, configured, vllm_config, spelled)
         # Before the next exchange, after which any rank may start the server.
         if isinstance(config.backend_options, SharedOptions):
             pool = OwnPool(config.backend_options, namespace, hidden(manifest))
             pool.check_memory()
-    earlier, on_disk = found if worker is None else running.gather(found)[0]
+    earlier, on_disk, unadopted_bytes = found if worker is None else running.gather(found)[0]
     of_pool = "" if pool is None else "; a new pool" if pool.is_new else "; joins a running pool"
     summary = (
         f"{of_pool}; namespace {namespace.hex()[:12]} (fingerprint in {seconds:.2f} s){on_disk}"
     )
-    return Identity(hidden(manifest), KeySpace(namespace), summary, earlier, pool)
+    return Identity(hidden(manifest), KeySpace(namespace), summary, earlier, unadopted_bytes, pool)
 
 
 def moves_weights(vllm_config: Any) -> bool:
@@ -151,18 +155,15 @@ def shares_experts(vllm_config: Any) -> bool:
 
 
 def _caveats(
-    config: ConnectorConfig, vllm_config: Any, models: Mapping[str, Any], unknown_weights: str
+    config: ConnectorConfig, vllm_config: Any, parts: Parts, unknown_weights: str
 ) -> dict[str, Any]:
     """Returns a rank's fields for what umbp cannot identify. An ordinary engine has none.
 
     ``patches`` names foreign code. ``alone`` is random, so that no other engine finds the KV.
     """
-    parts = parts_of(models)
-    patches = foreign.patches(parts) if models else {}
+    patches = foreign.patches(parts) if parts else {}
     fields: dict[str, Any] = {"patches": settings.patches(patches)} if patches else {}
-    where = foreign.in_doubt(patches)
-    if not where and vllm_config.parallel_config.world_size == 1 and starts_in_program():
-        where = foreign.own_class(parts)  # The program can change what it obeys at any time.
+    where = foreign.in_doubt(parts, patches)
     problem = unknown_weights or (
         where and f"umbp cannot know what foreign code computes in {where}"
     )
@@ -176,19 +177,6 @@ def _caveats(
     # vLLM lists an object of routed experts for each block of a hit, and each start has its own.
     lists_objects = lists_auxiliary_objects(vllm_config)
     return fields | ({"alone": secrets.token_hex(16)} if is_unknown or lists_objects else {})
-
-
-def _had_wrong_kv(configured: dict[str, Any], vllm_config: Any) -> bool:
-    """Returns whether a client could make umbp 0.13 or earlier store wrong KV in such an engine.
-
-    Streaming input could in the first three cases, and ``mrope_position_delta`` in the last.
-    """
-    return bool(
-        not installed_has(0, 32)
-        or (not installed_has(0, 33) and vllm_config.speculative_config is not None)
-        or any("mamba_type" in spec for group in configured["groups"] for spec in group["specs"])
-        or (installed_has(0, 35) and vllm_config.model_config.uses_mrope)
-    )
 
 
 def _manifest(

@@ -1,24 +1,24 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds the code that a plugin or a program has put into a model, or into vLLM.
 
-Such *foreign* code may obey any variable, so umbp cannot know what it computes.
+Code is *foreign* unless umbp can tell that all of it is from a library. Foreign code may obey any
+variable, so umbp cannot know what it computes.
 """
 
 import functools
-import importlib.metadata
+import operator
 import re
 import sys
-from pathlib import Path
-from types import FunctionType, MethodType, ModuleType
+from collections.abc import Collection, Iterable
+from types import FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
-from umbp.connector.identity.attributes import Parts, hooks, with_replaced_methods
-from umbp.connector.vllm_compat.calls import keeps_kv, package_of
+import torch
 
-_LIBRARIES: Final = frozenset(
-    {"vllm", "torch", "transformers", "transformers_modules", "umbp", None}
-)
-"""The packages that a manifest identifies. ``transformers_modules`` is a checkpoint's own code."""
+from umbp.connector.identity import libraries
+from umbp.connector.identity.attributes import Parts, hooks, with_replaced_methods
+from umbp.connector.identity.origins import PYTHON, UNKNOWN, is_code, package, packages, pieces
+from umbp.connector.vllm_compat.calls import keeps_kv
 
 _RUNNER: Final = "vllm.v1.worker."
 _SEARCHED: Final = re.compile(
@@ -28,38 +28,47 @@ _SEARCHED: Final = re.compile(
 )
 """The modules that load a model, that run it, and that it computes with."""
 
-_CALLABLES: Final = frozenset(
-    {FunctionType, MethodType, functools.partial, staticmethod, classmethod, property}
-)
+_GENERATED: Final = re.compile(r"__(?!call__)\w+__")
+"""The methods that ``dataclass`` and its like write with ``exec``."""
+
+_BYTECODE: Final = operator.attrgetter("__code__")
 
 
 class _Members(NamedTuple):
-    """What a module or a class had. ``kept`` keeps the ids of its functions from being reused."""
+    """What a module or a class had. ``kept`` keeps the ids of its code from being reused."""
 
     ids: tuple[int, ...]
     kept: list[object]
+    functions: list[object]
+    bytecode: list[object]
     classes: list[type]
     patches: dict[str, object]
+
+    def still_describes(self, owner: ModuleType | type) -> bool:
+        return self.ids == tuple(map(id, vars(owner).values())) and all(
+            map(operator.is_, self.bytecode, map(_BYTECODE, self.functions))
+        )
 
 
 _searches: Final[dict[object, _Members]] = {}
 
 
 def patches(parts: Parts) -> dict[str, object]:
-    """Returns the foreign hooks and functions, by where they are.
+    """Returns the foreign hooks, functions and classes, by where they are.
 
-    They are in a model's parts, in their classes, or in vLLM and PyTorch.
+    They are in a model's parts, in their classes, or in vLLM, PyTorch and Transformers.
     """
     found: dict[str, object] = {}
     classes = _classes(parts)
-    # The manifest has the source of the parts' classes, and so that of the functions beside them.
-    modules = {kind.__module__ for kind in classes}
+    homes = {package(kind.__module__) for kind in classes}  # ``in_doubt`` judges the classes.
     for path, part, replaced in with_replaced_methods(parts):
         added = hooks(part) + [one for one in replaced if not _is_method(one, part)]
-        for at, one in enumerate(filter(_is_foreign, added)):
+        # A bound method also holds the part, whose class is no patch.
+        added = [x for x in added if _strangers_among([y for y in pieces(x) if y is not part], ())]
+        for at, one in enumerate(added):
             found[f"{path} ({at})" if at else path] = one
         for name, one in vars(part).items():
-            if type(one) in _CALLABLES and _module_of(one) not in modules and _is_added(one):
+            if callable(one) and _cannot_be_lent(_strangers(one, homes)):
                 found[f"{path}.{name}"] = one
     for module in map(sys.modules.get, filter(_is_searched, list(sys.modules))):
         if isinstance(module, ModuleType):
@@ -71,46 +80,26 @@ def patches(parts: Parts) -> dict[str, object]:
     return found
 
 
-def own_class(parts: Parts) -> str | None:
-    """Returns the name of a foreign class of a part, if any. A configuration computes nothing."""
-    kinds = _classes({path: part for path, part in parts.items() if not path.endswith(".config")})
-    own = (kind for kind in kinds if _is_added(kind) and package_of(kind) != _platform())
-    return min((kind.__name__ for kind in own), default=None)
+def in_doubt(parts: Parts, found: dict[str, object]) -> str | None:
+    """Returns the first of these ``patches`` that its source does not identify, or a foreign class.
 
-
-def in_doubt(found: dict[str, object]) -> str | None:
-    """Returns the first of these ``patches`` that its source does not identify, if any.
-
-    It does for the kernels of the device's platform, and for a program's patch of vLLM's runner,
-    which gives the model its input. A plugin patches the runner to reach the model.
+    The source identifies the kernels of the device's platform, and a program's patch of vLLM's
+    runner, which gives the model its input. A plugin patches the runner to reach the model.
     """
-    packages = {at: _packages(one) - _LIBRARIES - {_platform()} for at, one in found.items()}
-    return min(
-        (at for at, of in packages.items() if (of & _plugins() if at.startswith(_RUNNER) else of)),
-        default=None,
-    )
+    known, plugins = {_platform()}, libraries.plugin_packages()
+    strangers = {at: _strangers(one, known) for at, one in found.items()}
+    places = [
+        at for at, of in strangers.items() if (of & plugins if at.startswith(_RUNNER) else of)
+    ]
+    # A configuration computes nothing.
+    kinds = _classes({path: part for path, part in parts.items() if not path.endswith(".config")})
+    return min(places or (one.__name__ for one in kinds if _strangers(one, known)), default=None)
 
 
-def _platform() -> str | None:
+def _platform() -> str:
     from vllm.platforms import current_platform
 
-    return package_of(type(current_platform))
-
-
-def _packages(code: Any) -> set[str | None]:
-    """Returns the packages of a callable and of what it decorates, except Python's own."""
-    own = set() if (package := package_of(code)) in sys.stdlib_module_names else {package}
-    return own if (inner := _inner(code)) is None else own | _packages(inner)
-
-
-def _module_of(function: object) -> object:
-    return getattr(function, "__globals__", {}).get("__name__")
-
-
-def _inner(code: Any) -> Any:
-    if isinstance(code, property):
-        return code.fget
-    return None if isinstance(code, functools.partial) else getattr(code, "__wrapped__", None)
+    return package(type(current_platform).__module__)
 
 
 def _classes(parts: Parts) -> set[type]:
@@ -119,23 +108,45 @@ def _classes(parts: Parts) -> set[type]:
 
 def _search(owner: ModuleType | type) -> _Members:
     """Searches a module or a class, unless it is as at the last search. vLLM has thousands."""
-    ids = tuple(map(id, vars(owner).values()))
-    if (last := _searches.get(owner)) and last.ids == ids and not last.patches:
+    if (last := _searches.get(owner)) and not last.patches and last.still_describes(owner):
         return last
-    path = f"{owner.__module__}.{owner.__qualname__}" if isinstance(owner, type) else owner.__name__
+    module = str(owner.__module__ if isinstance(owner, type) else owner.__name__)
+    path = f"{module}.{owner.__qualname__}" if isinstance(owner, type) else module
     members = vars(owner).copy()
-    functions = {name: one for name, one in members.items() if type(one) in _CALLABLES}
-    classes = [one for one in members.values() if issubclass(type(one), type)]
-    home = path.partition(".")[0]
-    imports = not (home == "vllm" and isinstance(owner, type))  # No class of vLLM does.
+    code = {name: pieces(one) for name, one in members.items() if is_code(one)}
     found = {
-        f"{path}.{name}": one
-        for name, one in functions.items()
-        if _is_foreign(one, trusts_installed=imports, home=home) and not _is_in_python(name, one)
+        f"{path}.{name}": members[name]
+        for name, some in code.items()
+        if (strangers := _strangers_among(some, {package(module)}))
+        and not _is_own(owner, module, name, strangers)
+        and not _is_in_python(name, members[name])
     }
-    own = [kind for kind in classes if kind.__module__ == path]
-    _searches[owner] = search = _Members(ids, [*functions.values()], own, found)
+    kept = [one for some in code.values() for one in some]
+    functions: list[object] = [one for one in kept if type(one) is FunctionType]
+    classes = [one for one in members.values() if issubclass(type(one), type)]
+    _searches[owner] = search = _Members(
+        ids=tuple(map(id, members.values())),
+        kept=kept,
+        functions=functions,
+        bytecode=[*map(_BYTECODE, functions)],
+        classes=[kind for kind in classes if kind.__module__ == path],
+        patches=found,
+    )
     return search
+
+
+def _is_own(owner: ModuleType | type, module: str, name: str, strangers: set[str]) -> bool:
+    """Returns whether the source of ``owner`` explains why it has code of these packages."""
+    is_record = isinstance(owner, type) and not issubclass(owner, torch.nn.Module | torch.Tensor)
+    if is_record and _GENERATED.fullmatch(name):
+        strangers = strangers - {UNKNOWN}
+    if not (strangers := strangers - libraries.imports(module)):
+        return True
+    if module == "torch" or _cannot_be_lent(strangers):  # Its source lacks the names of operators.
+        return False
+    # Optional kernels are kept in variables, and ``torch.compile`` adds new names to a module.
+    is_new = not isinstance(owner, type) and not libraries.mentions(module, name)
+    return is_new or (package(module) != "torch" and name in libraries.variables(module))
 
 
 @functools.cache
@@ -148,7 +159,7 @@ def _is_in_python(name: str, function: object) -> bool:
     return any(
         getattr(module, "__dict__", {}).get(name) is function
         for path, module in sys.modules.copy().items()
-        if path.partition(".")[0] in sys.stdlib_module_names
+        if package(path) == PYTHON
     )
 
 
@@ -158,35 +169,16 @@ def _is_method(function: object, part: object) -> bool:
     return own is not None and own is getattr(function, "__func__", None)
 
 
-def _is_added(code: Any) -> bool:
-    """Like ``_is_foreign``, for a place where vLLM also has what it imports from any library."""
-    return _is_foreign(code, trusts_installed=True)
+def _cannot_be_lent(strangers: Iterable[str]) -> bool:
+    return not all(map(libraries.may_lend, strangers))
 
 
-def _is_foreign(code: Any, *, trusts_installed: bool = False, home: str = "vllm") -> bool:
-    is_known = all(one == home or _is_library(one, trusts_installed) for one in _packages(code))
-    return not (is_known or keeps_kv(code) or keeps_kv(_inner(code)))
+def _strangers(code: Any, known: Collection[str] = ()) -> set[str]:
+    """Returns the packages of some code that are neither libraries nor ``known``."""
+    return _strangers_among(pieces(code), known)
 
 
-@functools.cache
-def _is_library(package: str | None, trusts_installed: bool) -> bool:
-    """Returns whether a package is one of those that vLLM itself may use."""
-    if package in _LIBRARIES or str(package).startswith("namedtuple_"):
-        return True
-    if package in _plugins() or package == "__main__":
-        return False
-    module = sys.modules.get(str(package))  # Generated code has none.
-    if trusts_installed and (module is None or "-packages/" in repr(module)):
-        return True
-    statement = re.compile(rf"^\s*(import|from) {re.escape(str(package))}\b", re.MULTILINE)
-    modules = [one for name, one in list(sys.modules.items()) if name.startswith("vllm.")]
-    files = (Path(getattr(one, "__file__", None) or "") for one in modules)
-    sources = (one.read_text("latin-1") for one in files if one.suffix == ".py" and one.is_file())
-    return any(statement.search(one) for one in sources if str(package) in one)
-
-
-@functools.cache
-def _plugins() -> frozenset[str]:
-    groups = ("vllm.general_plugins", "vllm.platform_plugins")
-    points = (one for group in groups for one in importlib.metadata.entry_points(group=group))
-    return frozenset(one.module.partition(".")[0] for one in points) - {"vllm", "umbp"}
+def _strangers_among(some: list[object], known: Collection[str]) -> set[str]:
+    origins = {name for one in some for name in packages(one) if name not in known}
+    strangers = {name for name in origins if not libraries.is_library(name)}
+    return set() if strangers and any(map(keeps_kv, some)) else strangers

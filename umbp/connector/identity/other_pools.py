@@ -38,12 +38,21 @@ class _Other(NamedTuple):
         names = self.fields or ()
         return "model.config" in names and any(name.startswith("weights.") for name in names)
 
+    @property
+    def remedy(self) -> str:
+        is_other_release = "fixes" in (self.fields or ())
+        return (
+            "upgrade its engines, too" if is_other_release else "give both engines equal settings"
+        )
+
     def __str__(self) -> str:
         pool = f"the pool of {format_size(self.settings.capacity_bytes)} at {self.address}"
         if self.is_other_model:
             return f"{pool} is for another model"
         if self.fields is None:
             return f"{pool} has not said for which model and settings it is"
+        if "fixes" in self.fields:
+            return f"{pool} is for another release of umbp"
         shown = name_differences(self.fields, "there") or "a setting whose value umbp hides"
         return f"{pool} differs in {shown}"
 
@@ -82,7 +91,7 @@ class OwnPool:
             raise ConfigError(
                 f"option capacity_bytes is {format_size(own.capacity_bytes)}, but this engine "
                 f"needs a pool of its own, and the running ones leave {format_size(room)}: "
-                f"{others[0]}; give both engines equal settings, or lower capacity_bytes"
+                f"{others[0]}; {others[0].remedy}, or lower capacity_bytes"
             )
         dangers = memory.dangers_of_placement(own.capacity_bytes)
         if (all_bytes := running + own.capacity_bytes) > limits.advised(memory.total_bytes):
@@ -109,7 +118,7 @@ class OwnPool:
         if others[0].is_other_model:
             logger.info("%s", line)
         else:
-            logger.warning("%s; to share one pool and its KV, give both equal settings", line)
+            logger.warning("%s; to share one pool and its KV, %s", line, others[0].remedy)
 
     def _others(self) -> list[_Other]:
         """Returns the servers beside a new one at a default address, the most similar first."""

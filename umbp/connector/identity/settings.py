@@ -22,6 +22,7 @@ import torch
 from umbp.connector.identity.files import files_digest, files_in
 from umbp.connector.identity.harmless import is_harmless_field, is_harmless_variable
 from umbp.connector.identity.namespace import without_volatile
+from umbp.connector.identity.origins import pieces, source_file
 from umbp.connector.vllm_compat.embeddings import media_config_as_vllm_sets_it
 from umbp.connector.vllm_compat.running import local_folder
 
@@ -170,16 +171,10 @@ def code(models: Iterable[torch.nn.Module]) -> str:
 
 
 def patches(found: Mapping[str, Any]) -> str:
-    """Fingerprints foreign functions by their places and their source files."""
-    files = {file for one in found.values() for file in _source_files(one)}
+    """Fingerprints foreign code by its places and its source files."""
+    files = {source_file(piece) for one in found.values() for piece in pieces(one)}
     sources = files_digest(map(Path, filter(os.path.isfile, files)))
     return hashlib.sha256(repr((sorted(found), sources)).encode()).hexdigest()[:32]
-
-
-def _source_files(function: Any) -> list[str]:
-    inner = getattr(function, "__wrapped__", None) or getattr(function, "func", None)
-    own = [function.__code__.co_filename] if hasattr(function, "__code__") else []
-    return own + (_source_files(inner) if inner else [])
 
 
 def hardware() -> dict[str, str]:

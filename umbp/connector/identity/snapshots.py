@@ -116,7 +116,7 @@ class Snapshots:
 
     def _take(self, parts: Parts, *, must_read: bool) -> Snapshot:
         patches, parameters, constants = foreign.patches(parts), None, None
-        where = foreign.in_doubt(patches) or foreign.own_class(parts)
+        where = foreign.in_doubt(parts, patches)
         caveat = where and f"umbp cannot know what foreign code computes in {where}"
         if must_read or (self.sees_all_weights and not caveat):
             some_move = moves_weights(self._config)

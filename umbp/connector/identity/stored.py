@@ -1,10 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
 """Compares an engine with the KV on its disk, and finds what earlier releases have left for it.
 
-An engine stores only under its own namespace, the digest of its manifest. It also restores from the
-namespaces that earlier releases gave an equal engine: umbp 0.2 described the settings differently,
-until 0.9 each launcher had its own *spelled* manifest (see ``launchers``), and until 0.14 each
-role. The option ``disk_adopt`` adds the namespaces whose KV is probably right, but not provably.
+An engine stores only under its own namespace, the digest of its manifest. With the option
+``disk_adopt``, it also restores from the namespaces that earlier releases gave an equal engine.
+``earlier`` has those since 0.10. Until 0.9, each launcher had its own *spelled* manifest (see
+``launchers``), and until 0.14 each role. umbp 0.2 described the settings differently.
 
 A *label* is the manifest that the disk keeps for a namespace. It has a *tag*, a short hash, in
 place of each value that may be a credential (see ``hiding``).
@@ -23,6 +23,7 @@ from umbp import __version__
 from umbp.backends.base import StoredNamespace
 from umbp.backends.cache.disk.formats import UNKNOWN_RELEASE, WRITERS
 from umbp.backends.shared_epoch import SharedEpoch
+from umbp.connector.identity.earlier import HOW_TO_ADOPT, as_of_0_14, as_of_0_15, is_earlier
 from umbp.connector.identity.fields import differences, name_differences
 from umbp.connector.identity.hiding import comparable, filled, hidden
 from umbp.connector.identity.launchers import as_spelled_in, common
@@ -34,7 +35,7 @@ from umbp.options import format_size
 
 logger = logging.getLogger(__name__)
 
-_EARLIER_MAX: Final = 4
+_EARLIER_MAX: Final = 5
 """The most earlier namespaces that an engine serves. Each slows the lookup of a missing block."""
 
 _RENAMED: Final = {"renamed": True}
@@ -49,20 +50,6 @@ _DIGEST: Final = "digest"
 
 The manifest lacks this field if that digest is its namespace.
 """
-
-_DOUBTS: Final = {
-    "fixes": (
-        "could store wrong KV in such an engine until 0.13",
-        "if no client has sent streaming input or mrope_position_delta, and no release before 0.11 "
-        "has written KV for Mamba layers",
-    ),
-    "patches": ("did not record the hooks and patches of plugins", "if these have not changed"),
-}
-"""The fields that are new in 0.15, why KV without them is a miss, and when it is right."""
-_UNRECORDED: Final = (
-    "did not record all weights and settings that computed it",
-    "if neither has changed",
-)
 
 _OF_ROLE: Final = ("enable_mm_embeds", "allow_missing_mm_embeddings")
 
@@ -88,12 +75,20 @@ class _Match(NamedTuple):
     """A namespace on disk whose KV an equal engine has computed, or may have computed.
 
     ``spelled`` is that engine's manifest as umbp 0.9 would write it. Unless the match
-    ``is_proven``, only the option ``disk_adopt`` serves the KV.
+    ``is_proven``, its release did not record all weights and settings.
     """
 
     kv: StoredNamespace
     spelled: dict[str, Any]
     is_proven: bool
+
+
+class Survey(NamedTuple):
+    """What an engine has found on its disk. ``Identity`` explains the fields."""
+
+    earlier: tuple[bytes, ...] = ()
+    summary: str = ""
+    unadopted_bytes: int = 0
 
 
 def survey_disk(
@@ -102,35 +97,32 @@ def survey_disk(
     configured: dict[str, Any],
     vllm_config: Any,
     spelled: dict[str, Any] | None = None,
-) -> tuple[tuple[bytes, ...], str]:
+) -> Survey:
     """Finds the namespaces on disk under which earlier releases stored this engine's KV.
 
-    Returns those that it may serve, and a text on the disk for the log. It also writes their
-    manifests and the engine's own to the disk, and hides credentials in those of earlier releases.
+    It also writes the engine's manifest to the disk, and those of the namespaces that it adopts,
+    and hides credentials in those of earlier releases.
 
     ``configured`` is from ``namespace.manifest``. ``spelled`` is the manifest that umbp 0.9 would
     give this engine, if it differs from ``manifest``.
     """
     stored = config.backend.list_kv_on_disk(config.backend_options, config.dp_index)
+    is_adopted = config.options.disk_adopt
     if stored is None:
-        return (), ""
+        _advise([], is_adopted=is_adopted)
+        return Survey()
     own, spelled = digest(manifest), spelled or manifest
     others = sorted(
         (one for one in stored if one.namespace != own), key=lambda one: -one.size_bytes
     )
-    former, spelled = _without_doubts(manifest), _without_doubts(spelled)
-    doubts = [text for field, text in _DOUBTS.items() if field in manifest]
-    # A later release's KV without these fields is that of another engine.
-    candidates = [one for one in others if not doubts or UNKNOWN_RELEASE in _releases(one)]
-    matches = _of_this_engine(candidates, former, spelled, configured, vllm_config)
-    is_adopted = config.options.disk_adopt
-    doubted = [one for one in matches if doubts or not one.is_proven]
-    doubts += [_UNRECORDED] * any(not one.is_proven for one in matches)
-    _advise([one.kv for one in doubted], doubts, is_adopted=is_adopted)
+    candidates = [one for one in others if is_earlier(one.manifest or {})]
+    matches = _of_this_engine(candidates, manifest, spelled, configured, vllm_config)
+    _advise(matches, is_adopted=is_adopted)
     # The KV of this engine's own launcher comes first, so that ``_EARLIER_MAX`` drops other KV.
+    nearest = as_of_0_14(manifest), as_of_0_14(spelled)
     served = sorted(
-        (one for one in matches if is_adopted or one not in doubted),
-        key=lambda one: (one.spelled not in (former, spelled), one.is_proven),
+        matches if is_adopted else (),
+        key=lambda one: (as_of_0_14(one.spelled) not in nearest, one.is_proven),
     )
     # A new label ties adopted KV to these weights, in case ``disk_adopt`` stays set for others.
     labels = {
@@ -138,7 +130,7 @@ def survey_disk(
         for one in served
         if one.kv.namespace != digest(one.spelled)
     }
-    earlier = _with_epochs(config, own, digest(former), served)[:_EARLIER_MAX]
+    earlier = _with_epochs(config, manifest, served)[:_EARLIER_MAX]
     model = vllm_config.model_config
     name = model.model_weights or model.model
     # Hide the values that earlier releases wrote, also for engines that never start again.
@@ -158,36 +150,31 @@ def survey_disk(
             _IN_URL.sub("", source),
         )
     namespaces = {own, *(one[:NAMESPACE_BYTES] for one in earlier)}
-    return earlier, f"; {_usable(stored, namespaces, manifest)}"
-
-
-def _without_doubts(manifest: dict[str, Any]) -> dict[str, Any]:
-    return {field: one for field, one in manifest.items() if field not in _DOUBTS}
-
-
-def _releases(stored: StoredNamespace) -> Sequence[str]:
-    """Returns who has written a namespace. Other backends leave that in the manifest."""
-    releases: Sequence[str] = (stored.manifest or {}).get(WRITERS, [UNKNOWN_RELEASE])
-    return getattr(stored, "releases", releases)
+    unadopted = 0 if is_adopted else sum(one.kv.size_bytes for one in matches)
+    return Survey(earlier, f"; {_usable(stored, namespaces, manifest, unadopted)}", unadopted)
 
 
 def _with_epochs(
-    config: ConnectorConfig, own: bytes, former: bytes, served: Sequence[_Match]
+    config: ConnectorConfig, manifest: dict[str, Any], served: Sequence[_Match]
 ) -> tuple[bytes, ...]:
     """Returns the namespaces of ``served``, each tied to its epoch by ``in_other_epoch``.
 
-    Until 0.9, a reset has reached only one launcher's KV, so the epochs may differ from that of
-    ``own``, the engine's namespace. It leaves out those that a reset has ended, either of ``own``
-    or of ``former``, which was the engine's namespace until 0.14.
+    A reset since 0.10 has also ended the engine's namespaces of all releases before, so these are
+    left out. One until 0.9 has reached only its launcher's KV.
     """
     followed = {one.kv.namespace: digest(one.spelled) for one in served}
-    if set(followed.values()) <= {own}:
-        return tuple(followed)
-    source = config.backend.open_epoch(config.backend_options)
+    source = config.backend.open_epoch(config.backend_options) if served else None
     if type(source) is not SharedEpoch:
         return tuple(followed)
+    own, of_0_14 = digest(manifest), digest(as_of_0_14(manifest))
+    # The disk lists a namespace only if it has KV from after its last reset.
+    labels = [{"fixes": 1}, manifest, manifest | {"fixes": 1}, *(one.spelled for one in served)]
+    of_0_15 = {digest(as_of_0_15(manifest, one)) for one in labels} - {of_0_14}
     with contextlib.closing(source):
-        epochs = source.epochs_to_serve(own, source.epochs_to_serve(former, followed.values()))
+        left = set(source.epochs_to_serve(of_0_14, followed.values())) - of_0_15
+        for one in of_0_15:
+            left &= source.epochs_to_serve(one, left).keys()
+        epochs = source.epochs_to_serve(own, left | of_0_15)
     return tuple(
         in_other_epoch(namespace, epochs[heir], epochs[own])
         for namespace, heir in followed.items()
@@ -233,8 +220,9 @@ def _of_this_engine(
     matches = []
     for one in stored:
         label = one.manifest or {}
+        forms = as_of_0_15(manifest, label), as_of_0_15(spelled, label)
         common_, spelled_, of_0_2 = (
-            _in_role_of(label, ours) for ours in (manifest, spelled, {"settings": settings_of_0_2})
+            _in_role_of(label, ours) for ours in (*forms, {"settings": settings_of_0_2})
         )
         guesses = spelled_, as_spelled_in(label, common_, spelled_), common_
         tried = (_match(one, ours, of_0_2["settings"], of_0_1) for ours in guesses if ours)
@@ -279,31 +267,31 @@ def _match(
     return None
 
 
-def _advise(
-    doubted: Sequence[StoredNamespace], doubts: Sequence[tuple[str, str]], *, is_adopted: bool
-) -> None:
-    size = format_size(sum(one.size_bytes for one in doubted))
-    if doubted and is_adopted:
+def _advise(matches: Sequence[_Match], *, is_adopted: bool) -> None:
+    size = format_size(sum(one.kv.size_bytes for one in matches))
+    doubt = "which may have stored the KV of a plugin or a program under this engine's name"
+    if not all(one.is_proven for one in matches):
+        doubt += ", and did not record whether all weights and settings were the same"
+    if matches and is_adopted:
         logger.warning(
-            "option disk_adopt is true: serving %s of KV from an earlier umbp, which %s",
-            size,
-            ", and ".join(cause for cause, _ in doubts),
+            "option disk_adopt is true: serving %s of KV from an umbp before 0.16, %s", size, doubt
         )
-    elif doubted:
-        causes, conditions = zip(*doubts, strict=True)
+    elif matches:
         logger.warning(
-            '%s of KV on disk is from an earlier umbp, which %s; %s, set "disk_adopt": true to '
-            "serve it, too",
+            "%s of KV on disk is a miss: it is from an umbp before 0.16, %s; %s",
             size,
-            ", and ".join(causes),
-            ", and ".join(conditions),
+            doubt,
+            HOW_TO_ADOPT,
         )
     elif is_adopted:
         logger.info("option disk_adopt has no effect: no KV on disk needs it for this engine")
 
 
 def _usable(
-    stored: Sequence[StoredNamespace], served: Collection[bytes], manifest: dict[str, Any]
+    stored: Sequence[StoredNamespace],
+    served: Collection[bytes],
+    manifest: dict[str, Any],
+    unadopted_bytes: int,
 ) -> str:
     """Returns the start line's text on how much KV on disk the engine can use, or why none."""
     if not stored:
@@ -311,6 +299,8 @@ def _usable(
     total = format_size(sum(one.size_bytes for one in stored))
     if usable := sum(one.size_bytes for one in stored if one.namespace in served):
         return f"can use {format_size(usable)} of {total} on disk"
+    if unadopted_bytes:
+        return f"can use none of {total} on disk without option disk_adopt"
     others = [shown_differences(manifest, one.manifest) for one in stored if one.manifest]
     nearest = min(others, key=lambda paths: ("vllm" in paths, len(paths)), default=None)
     if not nearest:
@@ -332,6 +322,8 @@ def shown_differences(
 
     The values of unknown settings are hidden.
     """
+    if is_earlier(label):
+        manifest = as_of_0_15(manifest, label)
     overrides = _RENAMED | {_DIGEST: "", WRITERS: ""}
     shown = differences(*comparable(manifest | overrides, common(label) | overrides))
     # If no guess has matched a tag, a harmless variable is all that hides the KV.

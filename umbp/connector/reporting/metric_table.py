@@ -50,6 +50,8 @@ SOURCES: Final = ("gpu", "pool", "disk", "other_connector", "prefill")
 """Where the KV of a prompt token can come from."""
 
 PREFILL_SPEED: Final = "prefill_tokens_per_s"
+UNADOPTED: Final = "disk_unadopted_bytes"
+ALONE: Final = "shares_no_kv"
 
 
 def recent(name: str) -> str:
@@ -412,6 +414,18 @@ METRICS: Final = (
         "the engine does not respond.",
     ),
     _gauge("epoch", "epoch", "A large number that changes with every reset."),
+    _gauge(
+        ALONE,
+        ALONE,
+        "1 if the engine has started with a random namespace, so that no other engine and no later "
+        "start finds its KV.",
+    ),
+    _gauge(
+        UNADOPTED,
+        UNADOPTED,
+        "KV of releases before 0.16 that the engine has found on its disk at its start, and that "
+        "it restores only with `disk_adopt`.",
+    ),
     _gauge(
         "kv_event_blocks_announced",
         "kv_blocks_announced",

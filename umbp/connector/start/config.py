@@ -136,8 +136,8 @@ class ConnectorOptions:
     )
     disk_adopt: bool = option(
         False,
-        help="Also restore KV of an earlier umbp from the disk, if umbp cannot prove it right. Set "
-        "this only under the condition that the engine's warning at its start names.",
+        help="Also restore the KV that releases before 0.16 have left on the disk. Set this only "
+        "if you ran no plugin or program that changed the model.",
     )
     socket_dir: str = option(
         "",

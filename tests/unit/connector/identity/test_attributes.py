@@ -9,12 +9,12 @@ from types import MethodType
 import pytest
 import torch
 from vllm.model_executor.layers import activation
-from vllm.model_executor.model_loader import base_loader
 from vllm.model_executor.models.llama import LlamaMLP
 from vllm.model_executor.models.utils import PPMissingLayer
 from vllm.v1.worker.gpu_worker import Worker
+from ways_to_patch import Callable
 
-from umbp.connector.identity import foreign
+from umbp.connector.identity import foreign, libraries
 from umbp.connector.identity.attributes import parts_of, structure, values
 
 
@@ -34,6 +34,10 @@ class Plugin(torch.nn.Module):
         return None
 
 
+def patched(model):
+    return min(foreign.patches(parts(model)), default=None)
+
+
 def generated(layer):
     """vLLM's backend for Transformers gives a mixture of experts such a ``forward``."""
     code = torch.fx.symbolic_trace(torch.nn.ReLU()).graph.python_code("self")
@@ -46,7 +50,7 @@ def parts(model):
 
 
 def doubt(model):
-    return foreign.in_doubt(foreign.patches(parts(model)))
+    return foreign.in_doubt(parts(model), foreign.patches(parts(model)))
 
 
 METHODS = {
@@ -64,11 +68,11 @@ METHODS = {
 
 @pytest.mark.parametrize("name", ["forward", "_forward_method"])
 @pytest.mark.parametrize("kind", METHODS)
-def test_only_a_foreign_method_puts_a_layer_in_doubt(name, kind):
+def test_only_a_foreign_method_is_a_patch_of_a_layer(name, kind):
     (make, is_foreign), model = METHODS[kind], torch.nn.Sequential(layer := Plugin())
     before = structure(parts(model))
     setattr(layer, name, make(layer))
-    assert doubt(model) == ("model.0" if is_foreign else None)
+    assert patched(model) == ("model.0" if is_foreign else None)
     assert structure(parts(model)) != before
 
 
@@ -85,48 +89,36 @@ def test_a_hook_of_all_layers_is_foreign():
         assert doubt(torch.nn.Linear(2, 2)) == "each layer"
 
 
-def test_a_function_that_a_layer_holds_is_foreign_unless_a_class_has_its_source():
+@pytest.mark.parametrize("kernel", [mine, Callable(mine)], ids=["function", "object"])
+def test_code_that_a_layer_holds_is_a_patch_unless_a_class_is_from_its_package(kernel):
     model = torch.nn.Sequential(torch.nn.Linear(2, 2))
-    model[0].kernel = mine
+    model[0].kernel = kernel
     assert doubt(model) == "model.0.kernel"
-    assert doubt(model.append(Plugin())) is None
-
-
-PLACES = [
-    (LlamaMLP, "forward"),
-    (activation, "get_act_fn"),
-    (base_loader, "initialize_model"),
-    (torch.nn.functional, "silu"),
-    (torch.nn.Module, "_call_impl"),
-]
-DISGUISES = {
-    "plain": lambda _: mine,
-    "wraps": lambda plain: functools.wraps(plain)(lambda *_: None),
-    "static": lambda _: staticmethod(mine),
-    "decorated": lambda _: torch.no_grad()(mine),
-}
-
-
-@pytest.mark.parametrize("disguise", DISGUISES)
-@pytest.mark.parametrize(("owner", "name"), PLACES)
-def test_a_patch_of_vllm_or_pytorch_is_foreign(monkeypatch, owner, name, disguise):
-    model = torch.nn.Linear(2, 2)
-    monkeypatch.setattr(owner, name, DISGUISES[disguise](getattr(owner, name)))
-    assert doubt(model).endswith(f"{owner.__name__}.{name}")
+    model[0].kernel = mine
+    assert patched(model.append(Plugin())) is None
 
 
 def test_a_programs_class_is_patched_only_by_another_package(monkeypatch):
-    assert doubt(Plugin()) is None
+    assert patched(Plugin()) is None
     exec("def forward(self): pass", scope := {"__name__": "__main__"})
     monkeypatch.setattr(Plugin, "forward_oot", scope["forward"])
     assert doubt(Plugin()).endswith("Plugin.forward_oot")
 
 
-def test_an_installed_package_may_lend_vllm_functions_but_no_methods(monkeypatch):
-    monkeypatch.setattr(activation, "lent", pytest.approx, raising=False)
+def test_an_installed_package_may_only_fill_the_variables_of_vllm(monkeypatch):
+    model = torch.nn.Linear(2, 2)
+    monkeypatch.setattr(activation, "logger", pytest.approx)
+    model.kernel = pytest.approx
+    assert doubt(model) is None
+    monkeypatch.setattr(activation, "logger", mine)
+    assert doubt(model).endswith("activation.logger")
+
+
+def test_what_torch_compile_leaves_in_a_module_is_no_patch(monkeypatch):
+    exec("def call(): pass", scope := {})
+    for module in (activation, torch.nn.modules.activation):
+        monkeypatch.setattr(module, "__compiled_fn_1", scope["call"], raising=False)
     assert doubt(torch.nn.Linear(2, 2)) is None
-    monkeypatch.setattr(LlamaMLP, "forward", pytest.approx)
-    assert doubt(torch.nn.Linear(2, 2)).endswith("LlamaMLP.forward")
 
 
 def test_vllms_own_imports_are_no_patches():
@@ -144,7 +136,7 @@ def test_a_patch_of_python_that_vllm_imports_is_none_of_vllm(monkeypatch):
 @pytest.mark.parametrize("is_plugin", [False, True], ids=["program", "plugin"])
 def test_a_patch_of_the_worker_is_named_and_only_a_plugins_is_in_doubt(monkeypatch, is_plugin):
     monkeypatch.setattr(
-        foreign, "_plugins", lambda: {__name__.partition(".")[0]} if is_plugin else set()
+        libraries, "plugin_packages", lambda: {__name__.partition(".")[0]} if is_plugin else set()
     )
     monkeypatch.setattr(Worker, "load_model", mine)
     model = torch.nn.Linear(2, 2)
@@ -156,14 +148,14 @@ def test_the_kernels_of_a_platform_are_named_and_in_no_doubt(monkeypatch):
     monkeypatch.setattr(foreign, "_platform", lambda: __name__.partition(".")[0])
     monkeypatch.setattr(LlamaMLP, "forward", mine)
     model = Plugin()
-    assert (doubt(model), foreign.own_class(parts(model))) == (None, None)
+    assert doubt(model) is None
     assert mine in foreign.patches(parts(model)).values()
 
 
 def test_only_a_programs_class_is_foreign():
     model = torch.nn.Sequential(PPMissingLayer())
-    assert foreign.own_class(parts(model)) is None
-    assert foreign.own_class(parts(model.append(Plugin()))) == "Plugin"
+    assert doubt(model) is None
+    assert doubt(model.append(Plugin())) == "Plugin"
 
 
 @pytest.mark.parametrize("name", ["extra", "forward"])

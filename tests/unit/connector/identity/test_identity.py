@@ -20,7 +20,7 @@ from lab.cache_groups import Layer, cache_config
 from lab.releases import vllm_is_before
 from umbp.connector import plugin
 from umbp.connector.identity import settings
-from umbp.connector.identity.engine import _had_wrong_kv, identify_worker
+from umbp.connector.identity.engine import identify_worker
 from umbp.connector.identity.fields import differences, leaves
 from umbp.connector.identity.namespace import manifest
 from umbp.connector.start.config import ConnectorConfig
@@ -185,33 +185,20 @@ def test_routed_experts_in_objects_of_one_start_keep_its_kv_apart(model, prefix)
     assert (first != second) == bool(prefix)
 
 
-@pytest.mark.parametrize(
-    ("release", "trait", "is_cold"),
-    [
-        ("0.31.0", None, True),
-        ("0.32.0", None, False),
-        ("0.32.0", "drafter", True),
-        ("0.33.0", "drafter", False),
-        ("0.34.0", "M-RoPE", False),
-        ("0.35.0", "M-RoPE", True),
-        ("0.36.0", "Mamba", True),
-        ("0.36.0", "window", False),
-        ("0.36.0", None, False),
-    ],
-)
-def test_only_engines_for_which_0_13_could_store_wrong_kv_get_a_new_namespace(
-    model, monkeypatch, release, trait, is_cold
-):
+@pytest.mark.parametrize("group", ["general", "platform"])
+def test_each_active_plugin_and_its_version_separate_engines(model, tmp_path, monkeypatch, group):
     config = configure(model)
-    layers = {"Mamba": Layer(16, is_state=True), "window": Layer(16, sliding_window=32)}
-    groups = cache_config(8, [Layer(16).group("full"), layers.get(trait, Layer(16)).group("other")])
-    configured = manifest(config, groups, key_namespace="", reads_weights=False)
-    monkeypatch.setattr(vllm, "__version__", release)
-    engine = ns(
-        speculative_config=object() if trait == "drafter" else None,
-        model_config=ns(uses_mrope=trait == "M-RoPE"),
-    )
-    assert _had_wrong_kv(configured, engine) == is_cold
+    before = manifest_of(config)
+    assert not {"umbp", "lora_filesystem_resolver"} & before.get("plugins", {}).keys()
+    for version in ("1.0", "1.1"):
+        (info := tmp_path / version / f"tuning-{version}.dist-info").mkdir(parents=True)
+        (info / "METADATA").write_text(f"Name: tuning\nVersion: {version}\n")
+        (info / "entry_points.txt").write_text(f"[vllm.{group}_plugins]\nsteer = tuning:start\n")
+        monkeypatch.syspath_prepend(info.parent)
+        found = differences(before, manifest_of(config))
+        assert found == {"plugins.steer": ("unset", f'"tuning {version}"')}
+    monkeypatch.setenv("VLLM_PLUGINS", "umbp")
+    assert "plugins" not in manifest_of(config)
 
 
 def test_the_files_that_prepare_images_count(model):
@@ -229,7 +216,7 @@ def test_every_field_has_a_meaning_and_every_meaning_a_field(model):
     paths = {path for one in (private, manifest_of(config)) for path, _ in leaves(one)}
     for path in paths:
         assert meaning_of(path).what, path
-    for entry in MEANINGS.keys() - {"alone", "fixes", "patches"}:  # Only some engines have these.
+    for entry in MEANINGS.keys() - {"alone", "plugins", "patches"}:  # Only some engines have these.
         assert any(f"{path}.".startswith(f"{entry}.") for path in paths), entry
 
 

@@ -14,10 +14,13 @@ from vllm.config import CacheConfig, KVTransferConfig
 
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.cli.main import main
-from umbp.connector.identity import settings
+from umbp.connector.identity import engine, settings
+from umbp.connector.identity.earlier import as_of_0_14
 from umbp.connector.identity.engine import identify_worker
 from umbp.connector.identity.fields import differences, leaves
 from umbp.connector.identity.hiding import has_tag, hidden
+from umbp.connector.identity.namespace import digest
+from umbp.connector.identity.stored import Survey
 from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.vllm_compat import release_text
 from umbp.explain.manifests import compare
@@ -36,7 +39,7 @@ NAMESPACES = {
     "0.34": ["f04ff37700aa", "385db76dfb1d"],
     "0.35": ["c11b04540704", "2ab2b869cfe9"],
 }
-"""What umbp 0.7.1 computes in ``test_an_engine_keeps_its_namespace``. Never change these."""
+"""What umbp 0.7.1 gives in ``test_an_engine_knows_its_earlier_namespace``. Never change these."""
 
 
 def identify(vllm_config, **options):
@@ -56,7 +59,7 @@ def of_a_later_release(config, monkeypatch, name, value):
 
 @pytest.mark.oldest
 @pytest.mark.skipif(release_text() not in NAMESPACES, reason="0.7.1 has refused this vLLM")
-def test_an_engine_keeps_its_namespace(model, monkeypatch):
+def test_an_engine_knows_its_earlier_namespace(model, monkeypatch):
     configs = [configure(model, additional_config=one) for one in ({}, PLUGIN)]
     for one in configs:  # vLLM changes this on some processors.
         one.cache_config.mamba_ssm_cache_dtype = "auto"
@@ -65,13 +68,13 @@ def test_an_engine_keeps_its_namespace(model, monkeypatch):
     monkeypatch.setenv("VLLM_FLOAT32_MATMUL_PRECISION", "high")
     monkeypatch.setattr(settings, "hardware", dict)
 
-    def namespaces():
-        return [identify(one).keyspace.namespace.hex()[:12] for one in configs]
-
-    # On vLLM 0.31, old KV may be wrong. Only that field moves the engine, so disk_adopt finds it.
-    assert (namespaces() == NAMESPACES[release_text()]) == (release_text() != "0.31")
-    monkeypatch.setattr("umbp.connector.identity.engine._had_wrong_kv", lambda *_: False)
-    assert namespaces() == NAMESPACES[release_text()]
+    manifests = []
+    monkeypatch.setattr(
+        engine, "survey_disk", lambda _, one, *__: manifests.append(one) or Survey()
+    )
+    for one in configs:
+        identify(one)
+    assert [digest(as_of_0_14(one)).hex()[:12] for one in manifests] == NAMESPACES[release_text()]
 
 
 @pytest.mark.parametrize(

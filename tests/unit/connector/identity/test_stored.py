@@ -14,6 +14,7 @@ from umbp import __version__
 from umbp.backends.shared_epoch import SharedEpoch
 from umbp.connector import vllm_compat
 from umbp.connector.identity import stored
+from umbp.connector.identity.earlier import FIXES
 from umbp.connector.identity.hiding import hidden
 from umbp.connector.identity.namespace import digest, manifest
 from umbp.connector.identity.stored import earlier_namespace, survey_disk
@@ -34,6 +35,7 @@ def described(length=4096, layers=("a", "b"), bits=4):
     return {"dtype": "bfloat16", "weights": {"norm": "1"}, "settings": settings}
 
 
+TODAY = {"fixes": FIXES, "layers": "1"}
 OURS = described()
 FITTED = described(length=100)
 """How umbp 0.2 describes the same engine."""
@@ -89,8 +91,9 @@ class Disk:
         self.manifests[namespace] = manifest
 
     def start(self, described, configs, *, adopt=False):
+        """``described`` lacks the fields that every engine has since 0.16."""
         config = ns(backend=self, backend_options=None, dp_index=0, options=ns(disk_adopt=adopt))
-        return survey_disk(config, described, *configs)
+        return survey_disk(config, described | TODAY, *configs)
 
 
 def test_the_namespace_of_the_earlier_release_is_known(configs):
@@ -107,6 +110,7 @@ def test_kv_of_0_1_is_served_only_with_the_option_and_hides_none(configs, caplog
         assert disk.start(OURS, configs, adopt=True) == (
             (EARLIER,),
             "; can use 2 MiB of 2 MiB on disk",
+            0,
         )
     assert disk.start(OURS, configs)[0] == ()
 
@@ -118,12 +122,12 @@ def test_an_option_that_stays_set_serves_no_other_weights(configs):
     assert Disk({}).start(OURS, configs, adopt=True)[0] == ()
 
 
-def test_kv_of_0_2_is_served_without_an_option_also_when_free_memory_changes(configs, monkeypatch):
+def test_kv_of_0_2_is_served_also_when_free_memory_changes(configs, monkeypatch):
     same = [FITTED, described(100, ("b", "a")), described(100, "digest of a long list")]
     disk = Disk({digest(one): one for one in same})
-    assert disk.start(OURS, configs)[0] == tuple(map(digest, same))
+    assert disk.start(OURS, configs, adopt=True)[0] == tuple(map(digest, same))
     monkeypatch.setattr(stored, "earlier_settings", lambda _: described(99)["settings"])
-    assert disk.start(OURS, configs)[0] == tuple(map(digest, same))
+    assert disk.start(OURS, configs, adopt=True)[0] == tuple(map(digest, same))
 
 
 def test_kv_of_another_engine_of_0_2_is_never_served(configs):
@@ -131,17 +135,18 @@ def test_kv_of_another_engine_of_0_2_is_never_served(configs):
     assert Disk({digest(one): one for one in others}).start(OURS, configs, adopt=True)[0] == ()
 
 
-def test_kv_of_0_2_needs_the_option_if_a_weight_had_no_fingerprint(configs):
+def test_kv_of_0_2_without_the_fingerprint_of_a_weight_serves_one_model(configs, caplog):
     first, second = (OURS | {"weights": {"norm": "1", "files of model": one}} for one in "12")
     disk = Disk({digest(FITTED): FITTED})
     assert disk.start(first, configs)[0] == ()
+    assert "whether all weights and settings were the same" in caplog.text
     assert disk.start(first, configs, adopt=True)[0] == (digest(FITTED),)
     assert disk.start(second, configs, adopt=True)[0] == ()
 
 
 def test_the_start_line_names_the_field_of_the_nearest_engine(configs):
     far, near = {"dtype": "float16", "weights": {"norm": "2"}}, OURS | {"dtype": "float32"}
-    _, line = Disk({digest(far): far, digest(near): near}).start(OURS, configs)
+    _, line, _ = Disk({digest(far): far, digest(near): near}).start(OURS, configs)
     assert line == (
         '; can use none of 2 MiB on disk, which differs in dtype ("bfloat16" here, "float32" on '
         "disk)"
@@ -153,7 +158,7 @@ def test_after_an_upgrade_the_start_line_names_only_the_version(configs):
     disk = Disk({digest(old): old})
     assert disk.start(ours, configs)[1].endswith('in vllm ("0.36.0" here, "0.35.0" on disk)')
     older, same = ours | {"vllm": "0.34.0"}, old | {"vllm": "0.36.0"}
-    _, line = Disk({digest(one): one for one in (older, same)}).start(ours, configs)
+    _, line, _ = Disk({digest(one): one for one in (older, same)}).start(ours, configs)
     assert ("vllm" in line, "max_model_len" in line) == (False, True)
 
 
@@ -164,7 +169,7 @@ def with_key(described, key):
 def test_the_start_line_names_an_unknown_setting_without_its_values(configs):
     old = with_key(OURS, "hush")
     disk = Disk({digest(old): old})
-    _, line = disk.start(with_key(OURS, "hush again"), configs)
+    _, line, _ = disk.start(with_key(OURS, "hush again"), configs)
     assert line.endswith("which differs in settings.additional_config.key")
     assert "hush" not in repr(disk.manifests)
 
@@ -180,7 +185,7 @@ def twins():
 
 @pytest.mark.parametrize("of_0_1", [False, True])
 def test_earlier_kv_with_hidden_values_serves_only_its_own_engine(configs, monkeypatch, of_0_1):
-    def start(key, *, adopt=of_0_1):
+    def start(key, *, adopt=True):
         fitted = with_key(FITTED, key)["settings"]
         monkeypatch.setattr(stored, "earlier_settings", lambda _: fitted)
         return disk.start(with_key(OURS, key), configs, adopt=adopt)[0]
@@ -189,46 +194,95 @@ def test_earlier_kv_with_hidden_values_serves_only_its_own_engine(configs, monke
     old = with_key(described(100, ("b", "a")), key)
     namespace = EARLIER if of_0_1 else digest(old)
     disk = Disk({namespace: None if of_0_1 else old})
-    assert start(twin, adopt=False) == ()
+    assert start(twin, adopt=not of_0_1) == ()
     for _ in range(2):
         assert "hush" not in repr(disk.manifests)
         assert start(key) == (namespace,)
         assert start(twin, adopt=True) == ()
 
 
-@pytest.mark.parametrize("field", ["fixes", "patches"])
-def test_kv_that_may_be_wrong_is_served_only_with_the_option(configs, caplog, field):
-    ours = OURS | {field: 1}
-    disk = Disk({digest(OURS): OURS, digest(other := described(bits=8)): other})
-    assert disk.start(ours, configs)[0] == ()
-    assert "1 MiB of KV on disk is from an earlier umbp" in caplog.text
+def ranked(**fields):
+    return {"other_ranks": {f"1.{name}": one for name, one in fields.items()}}
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ({}, {}),
+        ({"fixes": 1}, {}),
+        ({}, {"plugins": {"tracer": "tracer 1.0"}}),
+        ({}, {"patches": "new"}),
+        ({"fixes": 1, "patches": "old"}, {"patches": "new"}),
+        (ranked(code="2"), ranked(code="2", layers="2", **{"plugins.tracer": "unset"})),
+        (ranked(patches="old"), ranked(patches="new")),
+    ],
+    ids=str,
+)
+def test_all_kv_of_earlier_releases_is_served_only_with_the_option(configs, caplog, old, new):
+    old, new = OURS | old, OURS | new
+    disk = Disk({digest(old): old, digest(other := described(bits=8)): other})
+    miss = (), "; can use none of 2 MiB on disk without option disk_adopt", 1 << 20
+    assert disk.start(new, configs) == miss
+    assert "1 MiB of KV on disk is a miss" in caplog.text
+    assert "if you ran no plugin or program that changed the model, set" in caplog.text
     for _ in range(2):
-        assert disk.start(ours, configs, adopt=True)[0] == (digest(OURS),)
-    assert disk.start(ours, configs)[0] == ()
-    assert disk.manifests[digest(OURS)] == OURS
+        assert disk.start(new, configs, adopt=True)[::2] == ((digest(old),), 0)
+    assert disk.start(new, configs)[0] == ()
+    assert disk.manifests[digest(old)] == old  # A rollback still finds it.
 
 
-def test_an_engine_with_a_plugin_adopts_no_kv_of_todays_engine_without_it(configs):
-    (disk := Disk({})).start(OURS, configs)
-    assert disk.start(OURS | {"patches": "1"}, configs, adopt=True)[0] == ()
+@pytest.mark.parametrize("old", [{"patches": "1"}, ranked(patches="1"), {"alone": "1"}], ids=str)
+def test_an_ordinary_engine_adopts_no_kv_that_is_known_to_be_patched(configs, old):
+    ours = OURS | ranked()
+    assert Disk({digest(ours | old): ours | old}).start(ours, configs, adopt=True)[0] == ()
 
 
-def test_a_reset_of_the_last_release_still_ends_the_kv_of_all_launchers(configs, tmp_path):
-    launched = OURS | {"environment": {"VLLM_MAX_STOP_STRINGS": "1"}}
-    ours = OURS | {"environment": {}}
-    disk = Disk({digest(one): one for one in (launched, ours)})
+@pytest.mark.parametrize("field", ["patches", "plugins"])
+def test_the_option_serves_no_kv_of_another_engine_of_today(configs, field):
+    for first, second in itertools.permutations([OURS, OURS | {field: "1"}]):
+        (disk := Disk({})).start(first, configs)
+        assert disk.start(second, configs, adopt=True)[0] == ()
+
+
+def test_the_option_says_that_a_pool_without_a_disk_has_nothing_to_adopt(configs, caplog):
+    (pool := Disk({})).list_kv_on_disk = lambda *_: None
+    with caplog.at_level("INFO"):
+        assert pool.start(OURS, configs, adopt=True) == ((), "", 0)
+    assert "has no effect" in caplog.text
+
+
+_OF_0_14 = OURS | {"environment": {}}
+RELEASES = [
+    OURS | {"environment": {"VLLM_MAX_STOP_STRINGS": "1"}},
+    _OF_0_14,
+    _OF_0_14 | {"fixes": 1},
+    _OF_0_14 | TODAY,
+]
+"""The manifests of one engine, from 0.9 until today."""
+
+
+@pytest.mark.parametrize("has_kv", [True, False], ids=["stored since", "empty since"])
+@pytest.mark.parametrize("was_reset", [1, 2, 3], ids=["0.14", "0.15", "today"])
+def test_a_reset_has_ended_the_kv_of_all_releases_before(configs, tmp_path, was_reset, has_kv):
+    listed = [one for at, one in enumerate(RELEASES[:3]) if has_kv or at != was_reset]
+    disk = Disk({digest(one): one for one in listed})
     disk.open_epoch = lambda _: SharedEpoch(tmp_path / "epoch")
 
     def served():
-        earlier, _ = disk.start(ours | {"fixes": 1}, configs, adopt=True)
-        return {one[:NAMESPACE_BYTES] for one in earlier}
+        return {one[:NAMESPACE_BYTES] for one in disk.start(_OF_0_14, configs, adopt=True)[0]}
 
-    assert served() == {digest(launched), digest(ours)}
-    for namespace, left in ((ours, {digest(ours)}), (ours | {"fixes": 1}, set())):
-        with contextlib.closing(disk.open_epoch(None)) as epoch:
-            epoch.narrow_to(digest(namespace))
-            epoch.advance()
-        assert served() == left
+    assert served() == set(map(digest, listed))
+    with contextlib.closing(disk.open_epoch(None)) as epoch:
+        epoch.narrow_to(digest(RELEASES[was_reset]))
+        epoch.advance()
+    assert served() == {digest(one) for one in RELEASES[was_reset:] if one in listed}
+
+
+def test_the_option_serves_as_many_namespaces_as_0_15_did(configs):
+    launchers = [OURS | {"environment": {"VLLM_MAX_STOP_STRINGS": str(x)}} for x in range(2, 8)]
+    disk = Disk({digest(one): one for one in (*launchers, _OF_0_14)})
+    served = disk.start(_OF_0_14, configs, adopt=True)[0]
+    assert (served[0], len(served)) == (digest(_OF_0_14), 1 + 4)
 
 
 def in_role(accepts):
@@ -236,13 +290,15 @@ def in_role(accepts):
     return OURS | {"settings": {"model_config": {"multimodal_config": media}}}
 
 
-def test_the_kv_of_an_earlier_producer_is_served_without_an_option(configs):
+def test_the_kv_of_an_earlier_producer_is_served(configs):
     old, other = in_role(False), in_role(False) | {"dtype": "float16"}
     disk = Disk({digest(one): one for one in (old, other)})
-    assert disk.start(in_role(True), configs)[0] == (digest(old),)
+    assert disk.start(in_role(True), configs, adopt=True)[0] == (digest(old),)
 
 
 @pytest.mark.parametrize(("label", "writers"), [(OURS, []), (None, ["unknown"])])
 def test_a_start_tells_the_disk_its_release_and_that_of_kv_without_a_label(configs, label, writers):
-    (disk := Disk({digest(OURS): label})).start(OURS, configs)
-    assert disk.manifests == {digest(OURS): OURS | {"written_by": [*writers, __version__]}}
+    (disk := Disk({digest(OURS | TODAY): label and label | TODAY})).start(OURS, configs)
+    assert disk.manifests == {
+        digest(OURS | TODAY): OURS | TODAY | {"written_by": [*writers, __version__]}
+    }
