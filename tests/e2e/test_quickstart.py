@@ -57,6 +57,7 @@ def shell(commands, home):
 def start(serve, port, home, unset=""):
     serve = f"exec {sys.executable} -m vllm.entrypoints.cli.main {serve} --port {port}"
     variables = os.environ | ON_A_CPU | {"HOME": str(home), "HF_HOME": hub.HF_HOME}
+    variables["HF_HUB_ETAG_TIMEOUT"] = str(min(hub.HF_HUB_ETAG_TIMEOUT, 3600))
     variables.pop(unset, None)
     return subprocess.Popen(
         f"{serve} --enforce-eager --dtype float32",
