@@ -14,7 +14,6 @@ import attrs
 from umbp.connector.vllm_compat.last_steps import TIMEOUT_S as SHUTDOWN_S
 from umbp.fsm.compile import EffectMachine, compile_dispatch
 from umbp.fsm.core import LEASE_MACHINE, REQUEST_MACHINE
-from umbp.fsm.giving_way import ASIDE_MAX
 from umbp.fsm.jobs import JOB_BOUNDS, JOB_MACHINE, JOB_STARTS, JOB_TABLE, JobState
 from umbp.fsm.lease import LeaseState
 from umbp.fsm.limits import PATIENCE_S, CoreLimits
@@ -30,6 +29,7 @@ from umbp.fsm.table import (
     Row,
 )
 from umbp.fsm.waits import (
+    ASIDE_MAX,
     LEAD_STEPS,
     SEQ_SLOTS_PER_LEAD,
     SEQ_SLOTS_PER_LEAD_BY_PRIORITY,
@@ -109,7 +109,8 @@ def _promise_section() -> Iterator[str]:
         f"or a shared pool, a shutdown spends up to {SHUTDOWN_S:g} s on the stores that are left. "
         "There are five exceptions:\n\n"
         "* KV that `max_offload_tokens`, `kv_role`, a "
-        "[pruned video](../docs/models.md#pruned-videos) or the "
+        "[pruned video](../docs/models.md#pruned-videos), "
+        "[a long pipeline](rare-cases.md#engines-on-several-hosts) or the "
         "[choice of decode KV](../docs/pools.md#what-umbp-stores) has left out may also miss "
         "after a hit on the GPU.\n"
         "* [`lazy_offload`](../docs/pools.md#what-umbp-stores) may store a block too late.\n"
@@ -144,6 +145,11 @@ def _wait_section() -> Iterator[str]:
             )
             for wait, row in WAITS.items()
         ),
+    )
+    yield (
+        "**No class of requests waits over twice as long as with vLLM alone,** plus a few steps, "
+        "under the default options. [The judge and the soak](proof.md#classes-of-requests) test "
+        "that for all waits together.\n"
     )
     yield (
         "**No later request gets blocks before one that has waited for room** (`room`, `reserved` "

@@ -1,45 +1,73 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Under overload, a request whose prefix is lost gives way to later ones, on vLLM's scheduler."""
+"""A request whose prefix is lost gives way to cached conversations, on vLLM's scheduler."""
 
 import random
 
 import pytest
 from scheduler_rig import BLOCK_TOKENS, STEPS_MAX
 
-from umbp.fsm import Wait, giving_way
+from umbp.connector.scheduler.rates import PrefillTimes
+from umbp.connector.vllm_compat.scheduler import evict_hashes
+from umbp.fsm import Wait, aside_pass, waits
+from umbp.fsm.aside_limits import AsideLimits
 
-LOST = [f"lost {number}" for number in range(8)]
+LOST = [f"lost {number}" for number in range(4)]
+WARM = [f"warm {number}" for number in range(12)]
 
 
 def text(seed):
     return random.Random(seed).choices(range(3, 500), k=4 * BLOCK_TOKENS + 1)
 
 
+@pytest.fixture(autouse=True)
+def slow_prefill(monkeypatch):
+    """Each prefill counts as ten minutes, so no deadline passes by itself."""
+    monkeypatch.setattr(PrefillTimes, "predict_s", lambda *_: 600.0)
+
+
 @pytest.fixture
 def overloaded(monkeypatch):
     """Each lost prefix may be passed for an hour. ``test_giving_way`` has the real times."""
-    monkeypatch.setattr(giving_way.GivingWay, "longest_wait_s", lambda *_: 3600.0)
+    monkeypatch.setattr(AsideLimits, "_limit_s", lambda *_: 3600.0)
 
 
-def busy(make_rig, **fields):
-    """The pool has lost some prompts, and has two. A request runs with one of these."""
+def busy(make_rig, system=(), **fields):
+    """The pool has lost some prompts, and has others. A request runs with one of these."""
     rig = make_rig(step_tokens=256, **fields)
     for name in LOST:
-        rig.serve(f"first {name}", text(name))
+        rig.serve(f"first {name}", [*system, *text(name)])
     rig.pool.evict_all()
-    for name in ("warm", "running"):
+    for name in (*WARM, "running"):
         rig.serve(f"first {name}", text(name))
     rig.forget_local()
-    rig.add("running", text("running"), outputs=40)
+    rig.add("running", text("running"), outputs=60)
     while not rig.scheduler.running:
         rig.step()
     return rig
 
 
-def turns(rig, *names, priorities=()):
-    """Queues requests, and returns their names in the order in which they get blocks."""
+def queue(rig, *names, priorities=(), outputs=4):
+    """Adds requests, and lets a step leave them waiting."""
     for name in names:
-        rig.add(name, text(name), outputs=4, priority=dict(priorities).get(name, 0))
+        rig.add(name, text(name), outputs=outputs, priority=dict(priorities).get(name, 0))
+    leave_waiting(rig)
+
+
+def leave_waiting(rig):
+    scheduler = rig.scheduler
+    slots, scheduler.max_num_active_reqs = scheduler.max_num_active_reqs, len(scheduler.running)
+    rig.step()
+    scheduler.max_num_active_reqs = slots
+
+
+def steps(rig, count):
+    for _ in range(count):
+        rig.step()
+
+
+def turns(rig, *names, **fields):
+    """Queues requests, and returns their names in the order in which they get blocks."""
+    queue(rig, *names, **fields)
     order = {}
     for _ in range(STEPS_MAX):
         if not rig.scheduler.has_requests():
@@ -49,127 +77,168 @@ def turns(rig, *names, priorities=()):
         order.update(dict.fromkeys(one for one in waiting if rig.requests[one].num_computed_tokens))
         order.update(dict.fromkeys(one for one in started if one in names))
     rig.check_at_rest()
-    assert not rig.side.core.queue.way.until_s
+    assert not rig.side.core.aside
     return list(order)
 
 
 @pytest.mark.usefixtures("overloaded")
 @pytest.mark.parametrize("asynchronous", [False, True])
-def test_cached_and_new_prompts_pass_lost_ones_which_keep_their_order(make_rig, asynchronous):
+def test_only_cached_prompts_pass_and_all_others_keep_their_order(make_rig, asynchronous):
     rig = busy(make_rig, asynchronous=asynchronous)
-    assert turns(rig, *LOST[:2], "warm", "new") == ["warm", "new", *LOST[:2]]
-    assert rig.side.counters()["requests_set_aside"] == 2
+    order = turns(rig, LOST[0], "new", LOST[1], WARM[0], "other")
+    assert order == [WARM[0], LOST[0], "new", LOST[1], "other"]
+    assert rig.side.counters()["requests_set_aside"] == 4
 
 
-@pytest.mark.parametrize(("count", "set_aside"), [(6, 0), (8, 2)])
-def test_only_many_lost_prefixes_at_a_time_are_set_aside(make_rig, count, set_aside):
-    rig = busy(make_rig)
-    turns(rig, *LOST[:count], "warm")
-    assert rig.side.counters()["requests_set_aside"] == set_aside
-
-
-def test_a_small_batch_notices_overload_too(make_rig):
+def test_the_first_loss_is_not_set_aside(make_rig):
     rig = busy(make_rig, requests=3)
-    turns(rig, *LOST, "warm")
-    assert rig.side.counters()["requests_set_aside"]
+    assert turns(rig, *LOST[:2], WARM[0])[-1] == LOST[1]
+    assert rig.side.counters()["requests_set_aside"] == 1
 
 
 @pytest.mark.usefixtures("overloaded")
 def test_the_option_keeps_the_order(make_rig):
     rig = busy(make_rig, lost_prefix_wait_percent=0, requests=2)
-    assert turns(rig, LOST[0], "warm") == [LOST[0], "warm"]
+    assert turns(rig, LOST[0], WARM[0]) == [LOST[0], WARM[0]]
 
 
 @pytest.mark.usefixtures("overloaded")
 def test_no_less_urgent_request_passes(make_rig):
-    rig = busy(make_rig, scheduler={"policy": "priority"})
-    order = turns(rig, LOST[0], "new", "other", priorities={"other": 1})
-    assert order == ["new", LOST[0], "other"]
+    rig = busy(make_rig, scheduler={"policy": "priority"}, requests=3)
+    order = turns(rig, LOST[0], *WARM[:2], priorities={WARM[1]: 1})
+    assert order == [WARM[0], LOST[0], WARM[1]]
 
 
 @pytest.mark.usefixtures("overloaded")
-def test_it_starts_within_a_step_if_no_other_request_waits(make_rig):
+@pytest.mark.parametrize("later", [(), ["new"], WARM[:1]])
+def test_it_starts_at_once_if_no_step_has_left_another_request_waiting(make_rig, later):
     rig = busy(make_rig)
-    rig.add("lost", text(LOST[0]))
+    for name in (LOST[0], *later):
+        rig.add(name, text(name))
+    assert LOST[0] in rig.step().num_scheduled_tokens
+    rig.run()
+    assert not rig.side.counters()["requests_set_aside"]
+
+
+@pytest.mark.usefixtures("overloaded")
+@pytest.mark.parametrize("system", [(), text("running")], ids=["new", "on the GPU"])
+def test_a_stream_without_hits_from_the_pool_delays_it_by_one_step(make_rig, system):
+    rig = busy(make_rig, requests=2)
+    lost = rig.add("lost", text(LOST[0]))
+    for number in range(12):
+        rig.add(f"small {number}", [*system, number, 3], outputs=1)
+    leave_waiting(rig)
+    steps(rig, 2)
+    assert lost.num_computed_tokens
+    rig.run()
+
+
+@pytest.mark.usefixtures("overloaded")
+def test_it_starts_if_the_engine_cannot_get_to_the_cached_request(make_rig):
+    rig = busy(make_rig)
+    queue(rig, LOST[0], WARM[0], WARM[1])
+    rig.scheduler.max_num_active_reqs, slots = 2, rig.scheduler.max_num_active_reqs
     rig.step()
-    assert "lost" in rig.step().num_scheduled_tokens
+    # vLLM passes over a request with a grammar that is not ready, and does not ask umbp.
+    blocked, handle = rig.requests[WARM[1]], rig.scheduler._handle_blocked_waiting_request
+    rig.scheduler._handle_blocked_waiting_request = lambda one: one is not blocked and handle(one)
+    rig.scheduler.max_num_active_reqs = slots
+    steps(rig, 5)
+    assert rig.requests[LOST[0]].num_computed_tokens
+    del rig.scheduler._handle_blocked_waiting_request
     rig.run()
 
 
 @pytest.mark.usefixtures("overloaded")
 @pytest.mark.parametrize("ends_by", ["time", "count"])
-def test_the_wait_ends_although_others_keep_coming(make_rig, monkeypatch, ends_by):
+def test_the_wait_ends_although_hits_keep_coming(make_rig, monkeypatch, ends_by):
     rig = busy(make_rig, requests=2)
-    lost = rig.add("lost", text(LOST[0]))
-    for number in range(12):
-        rig.add(f"new {number}", text(number), outputs=2)
-    for _ in range(6):
-        rig.step()
-    core = rig.side.core
-    assert core.requests["lost"].wait is Wait.LOST_PREFIX
+    queue(rig, LOST[0], *WARM, outputs=2)
+    steps(rig, 6)
+    context = rig.side.core.requests[LOST[0]]
+    assert context.wait is Wait.LOST_PREFIX
     if ends_by == "time":
-        core.queue.way.until_s[core.requests["lost"]] = core.now_s
+        context.standing = context.standing._replace(until_s=rig.side.core.now_s)
     else:
-        monkeypatch.setattr(giving_way, "ASIDE_MAX", 1)
-    for _ in range(3):
+        monkeypatch.setattr(waits, "ASIDE_MAX", 1)
+    steps(rig, 8)
+    assert rig.requests[LOST[0]].is_finished()
+    assert not rig.requests[WARM[-1]].num_computed_tokens
+    rig.run()
+
+
+@pytest.mark.usefixtures("overloaded")
+@pytest.mark.parametrize("has_answer", [False, True])
+def test_only_a_retry_keeps_the_deadline_of_an_equal_prompt(make_rig, has_answer):
+    rig, deadlines = busy(make_rig, requests=2), []
+    for name, warm in (("first try", WARM[0]), ("second try", WARM[1])):
+        request = rig.add(name, text(LOST[0]))
+        queue(rig, warm, outputs=1)
         rig.step()
-    assert lost.is_finished()
-    assert not rig.requests["new 11"].num_computed_tokens
+        deadlines.append(rig.side.core.requests[name].standing.until_s)
+        if not has_answer:
+            rig.abort(name)
+        steps(rig, 12)
+        assert request.is_finished()
+        rig.pool.evict_all()
+        evict_hashes(rig.scheduler.kv_cache_manager.block_pool, request.block_hashes, [0])
+    assert min(deadlines) > 0
+    assert (deadlines[0] == deadlines[1]) != has_answer
     rig.run()
 
 
 @pytest.mark.usefixtures("overloaded")
 def test_the_engine_stops_at_the_first_request_while_the_one_behind_has_no_room(make_rig):
     rig = busy(make_rig, blocks=10)
-    for name in (*LOST[:2], "new"):
-        rig.add(name, text(name))
-    for _ in range(3):
-        rig.step()
+    queue(rig, *LOST[:2], WARM[0])
+    steps(rig, 3)
     assert [one.request_id for one in rig.side.delayed] == LOST[:1]
     assert turns(rig) == []
 
 
 @pytest.mark.usefixtures("overloaded")
-def test_a_request_that_is_set_aside_has_no_hold(make_rig):
+def test_requests_that_give_way_count_as_waiting_for_capacity(make_rig):
     rig = busy(make_rig, blocks=10)
-    for name in (LOST[0], "new"):
-        rig.add(name, text(name))
+    queue(rig, *LOST[:2], "new", WARM[0])
     for _ in range(3):
         rig.step()
-    assert [one.request.request_id for one in rig.side.retention.refreshes.held] == ["new"]
+        assert len(rig.side.core.aside) == 3
+        assert not rig.scheduler.deferred_waiting
+        assert rig.scheduler.prefill_capacity_bound
+    rig.run()
+
+
+@pytest.mark.usefixtures("overloaded")
+def test_a_request_that_is_set_aside_has_no_hold(make_rig):
+    rig = busy(make_rig, blocks=10)
+    queue(rig, LOST[0], WARM[0])
+    steps(rig, 3)
+    assert [one.request.request_id for one in rig.side.retention.refreshes.held] == WARM[:1]
     rig.run()
 
 
 @pytest.mark.usefixtures("overloaded")
 def test_a_shared_beginning_is_not_searched_again_in_each_step(make_rig, monkeypatch):
-    monkeypatch.setattr(giving_way, "SEARCHED_BLOCKS", 1)
-    rig, system = busy(make_rig, requests=2), text("running")[: 3 * BLOCK_TOKENS]
-    rig.serve("first", system + text(0))
-    rig.pool.evict_all()
-    rig.forget_local()
-    rig.add("running again", text("running"), outputs=40)
-    while not rig.scheduler.running:
-        rig.step()
-    rig.add("lost", system + text(0))
-    for number in range(12):
-        rig.add(f"new {number}", text(f"new {number}"), outputs=1)
-    waits = []
+    monkeypatch.setattr(aside_pass, "SEARCHED_BLOCKS", 1)
+    system = text("running")[: 3 * BLOCK_TOKENS]
+    rig = busy(make_rig, system, requests=2)
+    rig.add("lost", system + text(LOST[0]))
+    queue(rig, *WARM, outputs=1)
+    reached = []
     for _ in range(6):
         rig.step()
-        waits.append(rig.side.core.requests["lost"].wait)
-    assert waits == 2 * [Wait.LOST_PREFIX, Wait.TURN, Wait.TURN]
+        reached.append(len(rig.side.delayed) > 1)
+    assert reached == 2 * [True, False, False]
     rig.run()
 
 
 @pytest.mark.usefixtures("overloaded")
 def test_at_its_turn_it_is_looked_up_and_held_again(make_rig):
     rig = busy(make_rig, blocks=10)
-    for name in (LOST[0], "new"):
-        rig.add(name, text(name))
+    queue(rig, LOST[0], WARM[0])
     rig.step()
-    rig.abort("new")
-    for _ in range(3):
-        rig.step()
+    rig.abort(WARM[0])
+    steps(rig, 3)
     context = rig.side.core.requests[LOST[0]]
     assert (context.wait, context.is_asked_again) == (Wait.ROOM, True)
     assert [one.request for one in rig.side.retention.refreshes.held] == [context]

@@ -13,7 +13,7 @@ umbp prevents a deadlock. In every state:
 * an offer that umbp repeats without an event is what the core would decide;
 * a request with nothing to load may break the rules on order only in an idle engine behind a slow
   load, and may then not be kept waiting by loads, unless it would take their blocks;
-* a request whose prefix is lost is passed only until its deadline, and by none that is less urgent;
+* a request whose prefix is lost is passed only until its deadline, by equally urgent hits;
 * all requests start if transfers and running requests end, and then nothing is left.
 """
 
@@ -36,7 +36,7 @@ from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.vllm_compat import may_read_external_kv
 from umbp.connector.vllm_compat.batch import VllmBatch
 from umbp.errors import UmbpError
-from umbp.fsm import Core, CoreLimits, LeaseKind, PrefixLost, RequestState, Wait
+from umbp.fsm import Core, CoreLimits, LeaseKind, PrefixMissed, RequestState, Wait
 from umbp.fsm.waits import Fact
 
 Status = enum.Enum("Status", "WAITING WAITING_FOR_REMOTE_KVS RUNNING PREEMPTED", module=__name__)
@@ -177,7 +177,8 @@ class Neighbours:
     def pass_over(self, request):
         return may_read_external_kv(request)
 
-    on_fault = allow_load = ended = name = was_renamed = begin_step = nothing
+    keeps_old_kv = False
+    count_for_capacity = on_fault = allow_load = ended = name = was_renamed = begin_step = nothing
     reset_despite_pins = hide_old_kv = isolate = cache_again = note = want = add = end_step = (
         nothing
     )
@@ -213,13 +214,18 @@ class World:
         self.jobs, self.held, self.past = [], set(), set()
 
     def _lose(self, inquiry):
-        own = inquiry.request
-        if own.request_id in self.scene.lost:
-            self.side._driver.give(PrefixLost(own.request_id, UNIT_TOKENS, 1.0))
+        own, facts, now_s = inquiry.request, inquiry.facts, self.near.now_s
+        is_lost = own.request_id in self.scene.lost
+        if inquiry.hit is None:
+            return
+        if is_lost or (facts.is_behind_aside and not inquiry.hit):
+            until_s = now_s + 1 if is_lost else max(one.standing.until_s for one in self.core.aside)
+            self.side._driver.give(PrefixMissed(own.request_id, is_lost * UNIT_TOKENS, until_s))
+        elif facts.is_behind_aside:
+            facts.saved_s = 1.0
 
     def _is_aside(self, request):
-        until_s = self.core.queue.way.until_s.get(self.core.requests[request.request_id], 0)
-        return until_s > self.near.now_s
+        return self.core.requests[request.request_id].standing.until_s > self.near.now_s
 
     # ------------------------------------------------------------ what ``VllmBatch`` reads
 
@@ -392,6 +398,12 @@ class World:
             raise Violation("a request gives way after its deadline")
         aside = [one for one in asked if self._is_aside(one)]
         is_behind |= any(one.priority < request.priority for one in aside)
+        if (
+            aside
+            and wait is Wait.ROOM
+            and not (tokens or own.standing.lost_tokens or own.is_asked_again)
+        ):
+            raise Violation("a new prompt passes one that is set aside")
         if self.near.is_stopped:
             waits_for_place = wait is Wait.PLACE and self._loading()
             is_in_vain = self._is_aside(request) and any(one.has_wanted_room for one in self.live)
@@ -535,7 +547,7 @@ class World:
             core.parked_loads,
             core.postponed,
             core.other_loads,
-            core.queue.way.until_s,
+            core.aside,
         )
         taken = self.scene.blocks - pool.get_num_free_blocks()
         return (
@@ -550,7 +562,7 @@ class World:
     def key(self):
         core, now_s = self.core, self.near.now_s
         queue, steps = self.side._matcher.queue, self.core.steps
-        way = queue.way
+        way = queue.aside
         with_holds = [one.request for one in self.side.retention.refreshes.held]
 
         def block(at):
@@ -573,7 +585,19 @@ class World:
                 *(own.skips_lookups, own.skips_stores, own.planned_tokens, own.epoch),
                 *(own.local_tokens, own.hit_end_tokens, own in with_holds),
                 not one.table and (own.answered_s < now_s, own.wait_deadline_s < now_s),
-                *(own.deadline_s < now_s, own.lost_tokens, self._is_aside(one), own is way._taker),
+                *(
+                    own.deadline_s < now_s,
+                    own.standing.lost_tokens,
+                    self._is_aside(one),
+                    own.standing.has_led,
+                ),
+                self.scene.lost
+                and (
+                    own in core.aside,
+                    own.standing.saved_s,
+                    own.generation <= way._left_generation,
+                ),
+                way._reached[-1:] == [own],
                 own.is_parked
                 and (own.wait_deadline_s < now_s, own.wait_deadline_s < steps.heard_s),
                 own.state is RequestState.ASKING and (own.is_asked_again, one.has_answer),
@@ -589,7 +613,7 @@ class World:
             *map(frozenset, (self.near.flags, self.past, self.held, queue.slots.closed)),
             *(queue._has_slow_load, queue._is_idle, core.stores_keep_up),
             queue._has_slow_load and queue._searched_s < now_s,
-            (way._has_takers, way._free_blocks) if way.until_s else None,
+            (way._was_in_vain, way._free_blocks, core.paid_until_s > now_s) if core.aside else None,
         )
 
 

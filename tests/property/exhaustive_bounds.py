@@ -15,7 +15,7 @@ from umbp.fsm import events
 ADMISSION_EVENTS: Final = (
     *(events.RequestArrived, events.AdmissionAsked, events.ObjectsPinned, events.BlocksGranted),
     *(events.OtherLoadAdmitted, events.LoadRefused, events.KvRejected, events.StoreWithdrawn),
-    *(events.StorePostponed, events.StoreResumed, events.PrefixLost),
+    *(events.StorePostponed, events.StoreResumed, events.PrefixMissed),
 )
 """These need a queue and a prefix cache, so ``test_exhaustive_admission`` takes their rows."""
 

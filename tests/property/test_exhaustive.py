@@ -139,7 +139,7 @@ REQUEST_FIELDS = (
     "hit_end_tokens hit load_begin_tokens answered_s load_job_id skips_lookups skips_stores "
     "planned_tokens store_end_tokens open_leases postponed_stores wait wait_deadline_s is_new "
     "adapter keeps_turn is_parked load joined object_pin "
-    "offered_free_blocks is_asked_again asked_blocks lookup_extra_s priority lost_tokens"
+    "offered_free_blocks is_asked_again asked_blocks lookup_extra_s priority standing"
 )
 LEASE_FIELDS = (
     "job_id request generation kind epoch parts block_count begin_tokens end_tokens ranks_left "

@@ -43,9 +43,13 @@ SCENES = {
     "a slow load and memory": Scene(("AB", "CDE", "f"), 6, ("pause",)),
     "a slow load and a slot": Scene(("A", "B", "c"), 6, ("pause",), seq_slots=1, loras="112"),
     "a closed queue": Scene(("A", "b"), 4, ("weights", "epoch", "pins", "failures")),
-    "lost prefixes": Scene(("ab", "c", "DE"), 5, ("pause",), lost="01"),
-    "a lost prefix and priorities": Scene(("a", "B", "c"), 4, (), priorities="001", lost="0"),
-    "a lost prefix and adapters": Scene(("a", "b", "C"), 6, (), loras="121", lost="1"),
+    # A closed queue leaves requests waiting, and only these can pass.
+    "lost prefixes": Scene(("ab", "c", "DE"), 5, ("pause", "pins"), lost="01"),
+    "a lost prefix and a new prompt": Scene(("a", "b", "C"), 4, ("pins",), lost="0"),
+    "a lost prefix and priorities": Scene(
+        ("a", "B", "C"), 4, ("pins",), priorities="001", lost="0"
+    ),
+    "a lost prefix and adapters": Scene(("a", "b", "C"), 6, ("pins",), loras="121", lost="1"),
     "a preempted request": Scene(("A", "A"), 4, ("preempt",), AdmissionOptions(load_async=False)),
 }
 

@@ -57,8 +57,7 @@ def _wait_of(engine: ScenarioEngine, request: Request) -> Wait | None:
 
 def _deadlines(engine: ScenarioEngine) -> dict[Request, float]:
     """Returns the requests that are set aside, and until when each may be passed."""
-    way = engine.connector.scheduler_side.core.queue.way
-    return {one.source: until_s for one, until_s in way.until_s.items()}
+    return {one.source: one.standing.until_s for one in engine.connector.scheduler_side.core.aside}
 
 
 def _has_evicted_hit(engine: ScenarioEngine, request: Request) -> bool:

@@ -46,7 +46,7 @@ from umbp.fsm.events import LossFound as LossFound
 from umbp.fsm.events import ObjectsPinned as ObjectsPinned
 from umbp.fsm.events import OtherLoadAdmitted as OtherLoadAdmitted
 from umbp.fsm.events import Preempted as Preempted
-from umbp.fsm.events import PrefixLost as PrefixLost
+from umbp.fsm.events import PrefixMissed as PrefixMissed
 from umbp.fsm.events import RankArriving as RankArriving
 from umbp.fsm.events import RankFailed as RankFailed
 from umbp.fsm.events import RankStalled as RankStalled

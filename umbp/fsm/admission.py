@@ -12,7 +12,15 @@ from umbp.fsm import commands, events
 from umbp.fsm.commands import NotePhase, Phase
 from umbp.fsm.lease import LoadMode, TransferLease
 from umbp.fsm.limits import PATIENCE_S
-from umbp.fsm.request import NOT_JOINED, Joined, ObjectPin, RequestContext, Wait
+from umbp.fsm.request import (
+    NO_STANDING,
+    NOT_JOINED,
+    Joined,
+    ObjectPin,
+    RequestContext,
+    Standing,
+    Wait,
+)
 from umbp.fsm.waits import SKIPS_MAX, WAITS, is_coming, wait_of
 
 if TYPE_CHECKING:
@@ -20,6 +28,7 @@ if TYPE_CHECKING:
 
 # Before Python 3.12, access to the members of an enum is slow.
 _ROOM: Final = Wait.ROOM
+_LOST_PREFIX: Final = Wait.LOST_PREFIX
 _SHARED_LOAD: Final = Wait.SHARED_LOAD
 _LOOKUP_LIMIT: Final = Wait.LOOKUP_LIMIT
 _LORA_SLOT: Final = Wait.LORA_SLOT
@@ -32,17 +41,13 @@ _FOR_BLOCKS: Final = (Wait.RESERVED, Wait.STORE)
 def enqueue(core: "Core", request: RequestContext, event: events.RequestArrived) -> None:
     """Marks a request as new, and records its LoRA adapter and its priority."""
     request.is_new, request.adapter, request.priority = True, event.adapter, event.priority
-    core.queue.way.note_arrival(request)
+    core.queue.aside.newest_generation = request.generation
     core.emit(NotePhase(request, _WAITING, event.tokens, event.priority))
 
 
-def set_aside(core: "Core", request: RequestContext, event: events.PrefixLost) -> None:
-    """Records a lost prefix. For the event's time, if any, later requests may pass its request."""
-    request.lost_tokens = event.tokens
-    if event.wait_s > 0:
-        core.queue.way.until_s[request] = core.now_s + event.wait_s
-        core.counters.requests_set_aside += 1
-        core.emit(NotePhase(request, Phase.SET_ASIDE))
+def note_miss(_core: "Core", request: RequestContext, event: events.PrefixMissed) -> None:
+    """Records what a request has lost, and until when cached conversations may pass it."""
+    request.standing = Standing(event.lost_tokens, event.until_s)
 
 
 def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) -> None:
@@ -55,7 +60,9 @@ def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) 
     found = core.hit_tokens(request.request_id, facts.local_tokens, core.now_s)
     hit = found if isinstance(found, int) else None
     wait = wait_of(core, request, facts, hit)
-    if request in core.queue.way.until_s:
+    if facts.saved_s:
+        request.standing = Standing(saved_s=facts.saved_s)
+    if request.standing.until_s > -math.inf:
         _follow_aside(core, request, wait)
     if wait is not None:
         _wait(core, request, facts, wait)
@@ -75,12 +82,25 @@ def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) 
 
 
 def _follow_aside(core: "Core", request: RequestContext, wait: Wait | None) -> None:
-    """Keeps a request that is set aside from loading a hit that has had no hold meanwhile."""
-    if wait is None or WAITS[wait].needs_lookup:  # Its turn has come, but it may yet lack room.
-        del core.queue.way.until_s[request]
-        core.emit(NotePhase(request, _WAITING, request.hit_end_tokens + request.lost_tokens))
-    else:
-        request.answered_s = -math.inf
+    """Sets a request aside when it first gives way, and takes it back when its turn has come."""
+    if wait is None or WAITS[wait].needs_lookup:  # It may yet lack room.
+        if request in core.aside:
+            tokens = request.hit_end_tokens + request.standing.lost_tokens
+            core.emit(NotePhase(request, _WAITING, tokens))
+        _end_aside(core, request)
+    elif wait is _LOST_PREFIX and request not in core.aside:
+        core.aside.add(request)
+        core.counters.requests_set_aside += 1
+        core.emit(NotePhase(request, Phase.SET_ASIDE))
+    if request in core.aside:
+        request.answered_s = -math.inf  # Its hit has no hold, so it needs a new lookup.
+
+
+def _end_aside(core: "Core", request: RequestContext) -> None:
+    core.aside.discard(request)
+    request.standing = Standing(request.standing.lost_tokens)
+    if not core.aside:
+        core.paid_until_s = -math.inf
 
 
 def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, wait: Wait) -> None:
@@ -99,10 +119,13 @@ def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, w
         core.counters.admissions_put_off += 1
     looks_ahead = row.looks_ahead or facts.is_behind_lookup
     gives_way = row.may_pass or (row.yields_if_slow and facts.has_slow_load)
+    gives_way &= not (facts.spares_pass and wait is _LOST_PREFIX)
     # Without a slot, it has no use for room. The engine itself passes over such a request, too.
     keeps_turn = request.keeps_turn and wait is not _LORA_SLOT
     skips = (gives_way or looks_ahead) and not keeps_turn and facts.skipped < SKIPS_MAX
     may_pass = skips and gives_way
+    if wait is _LOST_PREFIX and may_pass and not facts.is_behind_aside:
+        request.standing = request.standing._replace(has_led=True)
     # Behind a parked request, the engine has others that it must start to free their reserve.
     stops = not (skips or request.is_parked or facts.is_idle)
     request.is_parked = False
@@ -134,6 +157,8 @@ def _pin_of(event: events.ObjectsPinned, *, in_step: bool) -> ObjectPin | None:
 
 def grant_blocks(core: "Core", request: RequestContext, _: object = None) -> None:
     """Takes a request that has got blocks out of the queue."""
+    if saved_s := request.standing.saved_s:
+        core.paid_until_s = max(core.paid_until_s, core.now_s) + saved_s
     leave_queue(core, request)
     core.emit(NotePhase(request, _ADMITTED))
 
@@ -145,7 +170,8 @@ def leave_queue(core: "Core", request: RequestContext) -> None:
     request.joined = NOT_JOINED
     request.is_parked = False
     request.offered_free_blocks = -1
-    core.queue.way.until_s.pop(request, None)
+    if request.standing is not NO_STANDING:
+        _end_aside(core, request)
 
 
 def park(core: "Core", request: RequestContext, event: events.OtherLoadAdmitted) -> None:

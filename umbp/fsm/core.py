@@ -96,6 +96,8 @@ class Core(StoreRules):
         parked_loads: The loads, open or not, whose requests have not started yet.
         reserved_blocks: The free blocks that these requests need to start.
         other_loads: The same for each request that is parked for another connector's load.
+        aside: The requests that have given way to later ones, and still wait for their turn.
+        paid_until_s: The hits that have passed them have saved the time until then.
         asked_blocks: Blocks that the open lookups ask about.
         store_waits: Steps that have waited for deferred stores since the last one ended.
         postponed: Stores that wait for room below the limits, the oldest first.
@@ -118,6 +120,8 @@ class Core(StoreRules):
         self.parked_loads: dict[int, TransferLease] = {}
         self.reserved_blocks = 0
         self.other_loads: dict[RequestContext, int] = {}
+        self.aside: set[RequestContext] = set()
+        self.paid_until_s = -math.inf
         self.asked_blocks: int = 0
         self.store_waits: int = 0
         self.postponed: deque[PostponedStore] = deque()
@@ -144,7 +148,7 @@ class Core(StoreRules):
         self._handlers: dict[type[Any], Callable[[Any], None]] = {
             events.RequestArrived: self._on_lookup_asked,
             events.AdmissionAsked: self._on_request_event,
-            events.PrefixLost: self._on_request_event,
+            events.PrefixMissed: self._on_request_event,
             events.ObjectsPinned: self._on_request_event,
             events.BlocksGranted: self._on_request_event,
             events.OtherLoadAdmitted: self._on_request_event,
@@ -204,7 +208,7 @@ class Core(StoreRules):
                 if subject.state is _FAILED:
                     self._close(subject)
             elif subject.is_new or (
-                (subject.is_parked or subject in self.queue.way.until_s)
+                (subject.is_parked or subject in self.aside)
                 and isinstance(_EXPIRED[subject.state], events.Forgotten)
             ):
                 self.deadlines.set(subject, now_s + self.limits.idle_timeout_s)

@@ -387,7 +387,6 @@ def _drop_request(core: "Core", request: RequestContext) -> None:
     if request.load is not None:
         request.load.is_orphan = True
     admission.leave_queue(core, request)
-    core.queue.way.note_end(request)
     core.emit(NotePhase(request, _ENDED if request.is_admitted else Phase.ABORTED))
     core.filling.pop(request.request_id, None)
     del core.requests[request.request_id]

@@ -4,6 +4,7 @@
 The connector gives events to ``Core.step``. The core also makes its own, such as ``LoadSettled``.
 """
 
+import math
 from typing import Any, TypeAlias
 
 import attrs
@@ -56,7 +57,11 @@ class AdmissionAsked:
         awaits_weights: The workers have yet to report on their check of the weights.
         awaits_epoch: Another engine has reset the pool, or may have.
         awaits_pins: A running request lacks room, and a transfer will soon free blocks.
-        gives_way: It is set aside, and a later request may be able to start in its place.
+        is_behind_aside: The engine has passed over one of its priority that is set aside.
+        asked_s: When the engine has asked, if the request may be set aside.
+        left_generation: The last step has had its chance to start all requests up to this one.
+        saved_s: The time to compute its hit from the pool, if it ``is_behind_aside``.
+        spares_pass: The way past those that are set aside is not worth its time in this step.
     """
 
     request_id: str
@@ -81,19 +86,25 @@ class AdmissionAsked:
     awaits_weights: bool = False
     awaits_epoch: bool = False
     awaits_pins: bool = False
-    gives_way: bool = False
+    is_behind_aside: bool = False
+    asked_s: float = math.inf
+    left_generation: int = 0
+    saved_s: float = 0.0
+    spares_pass: bool = False
 
 
 @value(eq=False)
-class PrefixLost:
-    """The GPU and the pool have evicted the KV of ``tokens`` of a waiting request's prompt.
+class PrefixMissed:
+    """Much of a waiting request's prompt has no KV, so it is no cached conversation.
 
-    Later requests may pass it for ``wait_s`` from now, which may be 0.
+    Attributes:
+        lost_tokens: Its tokens whose KV the GPU and the pool have evicted. 0: the prompt is new.
+        until_s: Cached conversations may pass it until then, which may be over.
     """
 
     request_id: str
-    tokens: int
-    wait_s: float
+    lost_tokens: int
+    until_s: float
 
 
 @value(eq=False)
@@ -501,7 +512,7 @@ Event: TypeAlias = (
     | ObjectsPinned
     | BlocksGranted
     | OtherLoadAdmitted
-    | PrefixLost
+    | PrefixMissed
     | LookupAsked
     | LookupAnswered
     | LoadAdmitted

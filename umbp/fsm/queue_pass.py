@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import attrs
 
 from umbp.fsm.admission import may_pin
+from umbp.fsm.aside_pass import AsidePass
 from umbp.fsm.commands import Delay
 from umbp.fsm.events import AdmissionAsked
-from umbp.fsm.giving_way import GivingWay
 from umbp.fsm.limits import PATIENCE_S
 from umbp.fsm.lora_slots import LoraSlots
 from umbp.fsm.request import RequestContext, Wait
@@ -91,7 +91,7 @@ class QueuePass:
         passed: Those that the engine has passed over in this step for a lookup or for another
             request's load. They need a sequence slot as soon as that ends.
         slots: Who may use the engine's LoRA slots.
-        way: Who gives way to later requests.
+        aside: How the engine fares behind the requests that are set aside.
     """
 
     def __init__(self, core: "Core") -> None:
@@ -117,7 +117,7 @@ class QueuePass:
         # The lookup that was open before the engine asked about the present request.
         self._question_id: int | None = None
         self.slots = LoraSlots()
-        self.way = GivingWay(core.limits.hash_tokens)
+        self.aside = AsidePass(core)
         # See ``AdmissionAsked``. Both hold for a whole step.
         self._has_slow_load = self._is_idle = False
         # When a way through the whole queue last found no request to start.
@@ -148,7 +148,7 @@ class QueuePass:
         core, before = self._core, self._always
         after: Facts = ()
         first = self._first
-        if self._closed_by or self.way.until_s or (first is not None and first is not request):
+        if self._closed_by or core.aside or (first is not None and first is not request):
             before = _QUEUE
         if request.adapter is not None:
             before += _ADAPTER
@@ -210,11 +210,11 @@ class QueuePass:
             if not facts.is_idle or inquiry.hit != 0:
                 return
             facts.is_behind = facts.is_behind_lookup = False
-        if _LOSS in gatherers and not (request.keeps_turn or request.lost_tokens):
+        if _LOSS in gatherers and not (request.keeps_turn or request.standing.lost_tokens):
             gatherers[_LOSS](inquiry)
-            if request in self.way.until_s:
-                self.way.gather(request, facts, inquiry.now_s)
-                if facts.gives_way or facts.is_behind:
+            if request.standing.until_s > inquiry.now_s:
+                self.aside.gather(request, facts, inquiry.now_s)
+                if wait_of(core, request, facts, None, rows[: self._lookup_at]):
                     return
         if inquiry.hit and _GPU_BLOCKS in gatherers:
             gatherers[_GPU_BLOCKS](inquiry)
@@ -268,13 +268,14 @@ class QueuePass:
         elif self._first not in (None, inquiry.request):
             looks_ahead = self._looks_ahead or self._is_idle
             facts.is_behind, facts.is_behind_lookup = not looks_ahead, looks_ahead
-        elif self.way.until_s:
-            self.way.gather(inquiry.request, facts, inquiry.now_s)
+        elif self._core.aside:
+            self.aside.gather(inquiry.request, facts, inquiry.now_s)
 
     def note(self, delay: Delay) -> None:
         """Records that a request waits in this step, and whether later requests may pass it."""
         request = delay.request
         self._delaying.add(request)
+        self.aside.note(delay)
         if delay.wait is not _LOST_PREFIX:
             self._skipped += request.question_id in (None, self._question_id)
         if delay.wait in _KEEP_A_SEQ_SLOT:
@@ -285,7 +286,7 @@ class QueuePass:
     def end(self) -> None:
         """Ends this step's pass: publishes its waiting requests in ``delayed``, and starts anew."""
         self._first, self._looks_ahead, self._skipped, self._closed_by = None, False, 0, None
-        self.way.end_pass()
+        self.aside.end(self.passed)
         if self.delayed or self._delaying:
             self.delayed, self._delaying, self.passed = self._delaying, set(), []
 

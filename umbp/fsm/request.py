@@ -118,6 +118,18 @@ class Joined(NamedTuple):
 NOT_JOINED: Final = Joined(None, 0)
 
 
+class Standing(NamedTuple):
+    """Where a request stands if prefixes are lost. Most share one value, which saves memory."""
+
+    lost_tokens: int = 0  # Tokens after its hit that have had KV, if they are many.
+    until_s: float = -math.inf  # Its deadline for giving way, until its turn has come.
+    has_led: bool = False  # It has been the first to give way in a step.
+    saved_s: float = 0.0  # The prefill that its hit saves, while it may pass others.
+
+
+NO_STANDING: Final = Standing()
+
+
 @attrs.define(eq=False, weakref_slot=False)
 class RequestContext(Timed):
     """Everything that the core knows about one request.
@@ -157,6 +169,8 @@ class RequestContext(Timed):
     # No later request may pass it, because it has waited for room or been offered blocks. This
     # must outlast waits, lookups and generations. ``admission`` sets it, and nothing clears it.
     keeps_turn: bool = False
+    # What it has lost, and until when it gives way. ``admission`` writes it.
+    standing: Standing = NO_STANDING
     # The engine keeps it ahead of its queue, because it got blocks for a load. That is the engine's
     # state: it lasts after the load has ended or failed, until the engine comes back to the
     # request. ``admission`` writes it, and ``effects.refuse_load`` sets it.
@@ -178,7 +192,6 @@ class RequestContext(Timed):
     hit: Any = None  # What it found. The core does not read it.
 
     # ---- The wait, and the last offer to the engine. ``admission`` writes these.
-    lost_tokens: int = 0  # Tokens after its hit that have had KV, if they are many.
     wait_deadline_s: float = math.inf  # When ``wait`` is overdue, or a load counts as slow.
     joined: Joined = NOT_JOINED
     load_begin_tokens: int = 0  # Where the engine's own hit ended at the last offer.

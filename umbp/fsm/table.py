@@ -99,7 +99,7 @@ REQUEST_TABLE: Final = (
     # Waiting. These rows change ``RequestContext.wait``, whose table is in ``waits``.
     Row(events.RequestArrived, (_P.QUEUED,), STAY, admission.enqueue),
     Row(events.AdmissionAsked, (*NOT_ADMITTED, _P.PREEMPTED), STAY, admission.decide),
-    Row(events.PrefixLost, (_P.ANSWERED,), STAY, admission.set_aside),
+    Row(events.PrefixMissed, (_P.ANSWERED,), STAY, admission.note_miss),
     Row(events.ObjectsPinned, (_P.ANSWERED,), STAY, admission.promise_load),
     Row(events.ObjectsPinned, (_P.LOADING,), STAY, admission.start_ahead),
     Row(events.BlocksGranted, (*NOT_ADMITTED, _P.RUNNING), STAY, admission.grant_blocks),

@@ -36,6 +36,9 @@ SKIPS_MAX: Final = 32
 """The most waiting requests that one step passes over. A request whose lookup begins in the step
 does not count, because open lookups have their own limit. So have those that are set aside."""
 
+ASIDE_MAX: Final = 128
+"""While this many requests are set aside, none gives way. That bounds the cost of a step."""
+
 STORE_WAITS_MAX: Final = 256
 """The most steps in which requests wait for deferred stores while no such store ends. Otherwise, a
 store that hangs would make each request of the queue wait until its own deadline."""
@@ -60,11 +63,14 @@ class Fact(enum.Enum):
     Each value names the fields of ``AdmissionAsked`` that carry the fact.
     """
 
-    QUEUE = "is_behind, is_behind_lookup, awaits_weights, awaits_epoch, awaits_pins, gives_way"
+    QUEUE = (
+        "is_behind, is_behind_lookup, awaits_weights, awaits_epoch, awaits_pins, is_behind_aside, "
+        "asked_s, left_generation, spares_pass"
+    )
     ADAPTER = "lacks_adapter"
     OPEN_LOADS = "hits_open_load"
     HIT = "none: the core has the lookup's answer"
-    LOSS = "none: the core gets PrefixLost"
+    LOSS = "saved_s, or the core gets PrefixMissed"
     GPU_BLOCKS = "local_tokens, raised by the blocks of the hit that the GPU still has"
     SHARED_LOAD = "shared_job_id, joined_is_gone"
     BATCH = "batch, lapsed_blocks"
@@ -134,6 +140,41 @@ def is_coming(load: TransferLease | None) -> bool:
         and load.request.load is load
         and load.request.is_admitted
     )
+
+
+def _gives_way(
+    core: "Core", request: RequestContext, facts: AdmissionAsked, _hit: int | None
+) -> bool:
+    """Returns whether a request without its prefix lets cached conversations pass.
+
+    If more conversations are active than the GPU and the pool hold, each prefill of a lost prefix
+    evicts another one. The first such request decides, and those behind it keep their order.
+    It gives way once to see who waits, and then only for the time that hits from the pool save.
+    """
+    if facts.asked_s >= request.standing.until_s or facts.is_idle or len(core.aside) >= ASIDE_MAX:
+        return False
+    if facts.is_behind_aside or not request.standing.lost_tokens:
+        return facts.is_behind_aside
+    is_paid = not request.standing.has_led or facts.asked_s < core.paid_until_s
+    return any(
+        request.generation < one.generation <= facts.left_generation
+        and one.priority == request.priority
+        and (is_paid or one.standing.saved_s)
+        and _may_take_turn(core, one)
+        for one in core.requests.values()
+    )
+
+
+def _may_take_turn(core: "Core", request: RequestContext) -> bool:
+    """Returns whether a request may be cached, and could start in the place of an earlier one."""
+    if (
+        request.wait is None
+        or request.is_parked
+        or request.standing.lost_tokens
+        or request in core.aside
+    ):
+        return False
+    return request.state is _ASKING or not WAITS[request.wait].may_pass
 
 
 def _shares_load(
@@ -237,8 +278,9 @@ WAITS: Final = {
         ends_because="The waits of the earlier requests end.",
     ),
     Wait.LOST_PREFIX: WaitRow(
-        lambda _core, _request, facts, _hit: facts.gives_way,
-        "No later request of its priority can start whose prefix is cached or new.",
+        _gives_way,
+        "A step leaves no cached request of its priority waiting, or their hits from the pool save "
+        "less time than they take.",
         may_pass=True,
         needs=(Fact.QUEUE,),
         ends_because=(
@@ -371,6 +413,12 @@ def present_wait(request: RequestContext, *, is_reached: bool) -> Wait | None:
     """
     wait = request.wait
     return wait if is_reached or wait is None or WAITS[wait].condition is None else Wait.TURN
+
+
+def waits_for_capacity(request: RequestContext, *, is_reached: bool) -> bool:
+    """Returns whether a request without blocks would start if the engine had more capacity."""
+    wait = None if request.is_parked else present_wait(request, is_reached=is_reached)
+    return wait is not None and (wait is Wait.LOST_PREFIX or not WAITS[wait].may_pass)
 
 
 def is_late(request: RequestContext, fact: Fact, now_s: float) -> bool:

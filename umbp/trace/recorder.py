@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 Observer: TypeAlias = Callable[[Any, Any, Any, float], None]
 
-FORMAT: Final = 9
+FORMAT: Final = 10
 """The version of the trace format. It rises when the core reacts to the same events with other
 commands, or has other events or limits."""
 _MODE: Final = 0o600

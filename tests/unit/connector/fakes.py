@@ -184,6 +184,7 @@ class FakeScheduler:
         self.requests: dict[str, FakeRequest] = {}
         self.running: list[FakeRequest] = []
         self._inflight_prefills: set[FakeRequest] = set()
+        self.deferred_waiting: set[FakeRequest] = set()
 
     def reset_prefix_cache(self, reset_running_requests: bool = False) -> bool:
         raise NotImplementedError("tests of vLLM's reset need its real scheduler")

@@ -1,60 +1,184 @@
 # SPDX-License-Identifier: Apache-2.0
-"""For how long a request whose prefix is lost gives way. A token's prefill takes one second."""
+"""Who gives way, and until when. A token's prefill takes one second."""
+
+import math
 
 import pytest
 
-from umbp.fsm import RequestContext
-from umbp.fsm.giving_way import GivingWay
+from umbp.fsm import (
+    AdmissionAsked,
+    BlocksGranted,
+    Core,
+    CoreLimits,
+    Delay,
+    LookupAnswered,
+    LookupAsked,
+    PrefixMissed,
+    RequestArrived,
+    RequestContext,
+    RequestFinished,
+    Wait,
+    aside_limits,
+)
+from umbp.fsm.aside_limits import AsideLimits
+from umbp.fsm.request import Standing
 
 
-def request(name, hit=0, lost=0, generation=0, **fields):
-    return RequestContext(name, None, generation, 0, hit_end_tokens=hit, lost_tokens=lost, **fields)
+class Queue:
+    """A core whose request ``lost`` may be passed until 100 s. Later requests wait behind it."""
+
+    def __init__(self, *later, lost_tokens=64, priority=0):
+        self.core = Core(CoreLimits(hash_tokens=16))
+        for name in ("lost", *later):
+            self.core.step(RequestArrived(name, None, priority=priority * (name != "lost")), 0)
+        self.look_up("lost", 0)
+        self.core.step(PrefixMissed("lost", lost_tokens, 100), 0)
+
+    def look_up(self, name, hit_tokens):
+        self.core.step(LookupAsked(name, None, 0, 64, 64), 0)
+        self.core.step(LookupAnswered(name, self.core.requests[name].question_id, hit_tokens), 0)
+
+    def gives_way(self, now_s=0, **facts):
+        facts = {"asked_s": now_s, "left_generation": 1000} | facts
+        verdict = self.core.step(AdmissionAsked("lost", 0, 10, **facts), now_s)[-1]
+        return isinstance(verdict, Delay) and verdict.wait is Wait.LOST_PREFIX
+
+    def reach(self, name, saved_s, *, starts_s=None):
+        self.look_up(name, 48)
+        self.core.step(AdmissionAsked(name, 0, 10, is_behind_aside=True, saved_s=saved_s), 0)
+        if starts_s is not None:
+            self.core.step(BlocksGranted(name), starts_s)
+            self.core.step(RequestFinished(name), starts_s)
 
 
-def lost(count, **fields):
-    return [request(f"lost {number}", lost=100, **fields) for number in range(count)]
+def test_it_gives_way_to_a_request_that_the_last_step_has_left_waiting():
+    assert Queue("other").gives_way()
+    assert not Queue().gives_way()
+    assert not Queue("other").gives_way(left_generation=1)
 
 
-def wait_s(earlier, later=(), share=1.5, ended=0, aside=(), **fields):
-    own, way = request("own", generation=1, **fields), GivingWay(16)
-    way.until_s = dict.fromkeys(aside, 1.0)
-    way.note_end(request("before its arrival", lost=5000))
-    way.note_arrival(own)
-    way.note_end(request("ended", lost=ended))
-    return way.longest_wait_s(
-        own, [*earlier, own, *later], share, lambda a, b: b - a, lambda one, _: one.request_id
-    )
+def test_it_gives_way_to_no_less_urgent_request():
+    assert not Queue("other", priority=1).gives_way()
 
 
-@pytest.mark.parametrize(("count", "seconds"), [(0, 0), (5, 0), (6, 2400), (9, 3600), (30, 7500)])
-def test_the_wait_grows_with_the_losses_up_to_a_share_of_all_reuse(count, seconds):
-    hits = [request(f"hit {number}", hit=100) for number in range(20)]
-    assert wait_s(hits + lost(count)) == pytest.approx(seconds)
+def test_it_gives_way_only_until_its_deadline():
+    assert Queue("other").gives_way(99)
+    assert not Queue("other").gives_way(100)
+    assert not Queue("other").gives_way(100, is_behind_aside=True)
 
 
-@pytest.mark.parametrize(("ended", "seconds"), [(0, 0), (400, 0), (500, 150), (900, 150)])
-def test_losses_that_have_ended_since_its_arrival_show_overload(ended, seconds):
-    assert wait_s(lost(1), ended=ended) == seconds
+def test_a_new_prompt_gives_way_only_behind_another_request():
+    assert not Queue("other", lost_tokens=0).gives_way()
+    assert Queue(lost_tokens=0).gives_way(is_behind_aside=True)
 
 
-def test_overload_lasts_while_a_request_of_its_priority_is_set_aside():
-    same, batch = request("same", lost=100), request("batch", lost=100, priority=1)
-    assert wait_s([same, batch], aside=[same]) == 150
-    assert wait_s([same, batch], aside=[batch]) == 0
+def test_it_gives_way_to_no_other_lost_prefix():
+    queue = Queue("other")
+    queue.look_up("other", 0)
+    queue.core.step(PrefixMissed("other", 64, 100), 0)
+    assert not queue.gives_way()
+
+
+@pytest.mark.parametrize(
+    ("saved_s", "now_s", "goes_on"), [(0, 5, False), (10, 24, True), (10, 25, False)]
+)
+def test_it_goes_on_giving_way_for_the_time_that_hits_save(saved_s, now_s, goes_on):
+    queue = Queue("first", "second", "other")
+    assert queue.gives_way()
+    for name in ("first", "second"):
+        queue.reach(name, saved_s, starts_s=5)
+    assert queue.gives_way(now_s) == goes_on
+
+
+@pytest.mark.parametrize("saved_s", [0, 1])
+def test_a_hit_from_the_pool_that_lacks_room_keeps_its_turn(saved_s):
+    queue = Queue("other")
+    assert queue.gives_way()
+    queue.reach("other", saved_s)
+    assert queue.gives_way(50) == bool(saved_s)
+
+
+def test_nothing_is_left_when_the_last_request_has_had_its_turn():
+    queue = Queue("first", "other")
+    assert queue.gives_way()
+    queue.reach("first", 500, starts_s=0)
+    assert not queue.gives_way(100)
+    assert (queue.core.aside, queue.core.paid_until_s) == (set(), -math.inf)
+
+
+def request(name, hit=0, lost=0, until_s=0, **fields):
+    standing = Standing(lost, until_s)
+    return RequestContext(name, None, 0, 0, hit_end_tokens=hit, standing=standing, **fields)
+
+
+def many(count, **fields):
+    return [request(f"{fields} {number}", **fields) for number in range(count)]
+
+
+def limits_of(earlier, share=1.5):
+    core = Core(CoreLimits(hash_tokens=16))
+    core.requests = dict(enumerate(earlier))
+    core.aside = {one for one in earlier if one.standing.until_s > 0}
+    return AsideLimits(core, share, lambda a, b: b - a, lambda one, _: one.request_id)
+
+
+def wait_s(earlier, later=(), share=1.5, *, is_lost=True, **fields):
+    own = request("own", **fields)
+    return limits_of([*earlier, own, *later], share).until_s(own, 100, 0, is_lost=is_lost)
+
+
+@pytest.mark.parametrize(
+    ("hits", "losses", "seconds"),
+    [(20, 0, 0), (0, 20, 0), (20, 2, 1200), (2, 20, 1200), (2, 200, 1200), (20, 30, 7500)],
+)
+def test_the_limit_is_a_share_of_all_reuse_if_the_pool_has_hits_and_losses(hits, losses, seconds):
+    assert wait_s(many(hits, hit=100) + many(losses, lost=100)) == pytest.approx(seconds)
+
+
+def test_requests_that_are_set_aside_and_hits_on_the_gpu_give_no_stake():
+    assert wait_s(many(30, hit=50, lost=50, until_s=1)) == 1
+    assert wait_s(many(10, hit=100, local_tokens=100) + many(10, lost=100)) == 0
+
+
+MIXED = many(5, hit=100) + many(5, lost=100)
 
 
 def test_the_share_scales_the_limit():
-    assert wait_s(lost(30), share=3) == 2 * wait_s(lost(30)) == 9000
+    assert wait_s(MIXED, share=3) == 2 * wait_s(MIXED) == 3000
 
 
 def test_new_later_and_less_urgent_requests_do_not_count():
-    others = [request("new"), request("batch", hit=100, priority=1)]
-    assert wait_s(lost(10) + others, [request("later", hit=100)]) == 1500
+    others = [request("new"), request("batch", hit=100, priority=1, until_s=9000)]
+    assert wait_s(MIXED + others, [request("later", hit=100)]) == 1500
 
 
 def test_equal_prefixes_count_once():
-    assert wait_s(4 * lost(10)) == 1500
+    assert wait_s(4 * MIXED) == 1500
 
 
 def test_a_system_prompt_on_the_gpu_does_not_count():
-    assert wait_s(lost(10, hit=8000), local_tokens=8000) == 1500
+    earlier = many(5, hit=8100, local_tokens=8000) + many(5, hit=8000, lost=100, local_tokens=8000)
+    assert wait_s(earlier, local_tokens=8000) == 1500
+
+
+def test_a_request_keeps_its_place_behind_those_that_are_set_aside():
+    earlier = [*MIXED, request("first", until_s=2000)]
+    assert wait_s(earlier) == wait_s(earlier, is_lost=False) == 2000
+    assert wait_s(MIXED, is_lost=False) == 0
+
+
+def test_a_retry_keeps_its_deadline_until_the_prompt_has_had_an_answer():
+    limits, own = limits_of(MIXED), request("own")
+    assert [limits.until_s(own, 100, now_s, is_lost=True) for now_s in (0, 60)] == [1500, 1500]
+    assert limits.until_s(own, 101, 60, is_lost=True) == 1560
+    limits.note_answer(own, 100)
+    assert limits.until_s(own, 100, 90, is_lost=True) == 1590
+
+
+def test_only_the_last_prompts_are_kept_and_none_without_a_name(monkeypatch):
+    monkeypatch.setattr(aside_limits, "_PROMPTS_KEPT", 2)
+    limits = limits_of(MIXED)
+    for name in ("a", "b", "c", ""):
+        limits.until_s(request(name), 100, 0, is_lost=True)
+    again = [limits.until_s(request(name), 100, 60, is_lost=True) for name in ("", "c", "b", "a")]
+    assert again == [1560, 1500, 1500, 1560]

@@ -98,7 +98,7 @@ def deal_slots(
             one
             for one in core.requests.values()
             if one.source in new or one.source.status.name in WANTING
-            if not core.queue.way.is_aside(one, core.now_s)
+            if one.standing.until_s <= core.now_s
         ]
         if batch.prefers_hits:
             contexts.sort(key=lambda one: -one.local_tokens)

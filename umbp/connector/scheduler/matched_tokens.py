@@ -31,7 +31,7 @@ from umbp.connector.scheduler.views import BlockPool, Request
 from umbp.connector.vllm_compat.scheduler import Scheduler
 from umbp.fsm import AdmissionAsked, Delay, Load, LoadMode, RequestContext, RequestState
 from umbp.fsm.queue_pass import Inquiry
-from umbp.fsm.waits import Fact, is_late
+from umbp.fsm.waits import Fact, is_late, waits_for_capacity
 
 _LOOKED_UP: Final = (RequestState.ASKING, RequestState.ANSWERED)
 
@@ -97,7 +97,6 @@ class TokenMatcher:
         inquiry = Inquiry(context, request, asked, local_tokens, now_s)
         queue.gather(inquiry, self._gatherers, has_unstored=has_unstored)
         verdict = driver.ask(asked)
-        queue.way.note(context, asked)
         if isinstance(verdict, Load):
             return self._offer(request, verdict.tokens, verdict.mode is LoadMode.BETWEEN_STEPS)
         if not isinstance(verdict, Delay):
@@ -126,7 +125,14 @@ class TokenMatcher:
         """
         driver, queue = self._driver, self.queue
         self._finder.end_step()
+        delayed = queue.delayed
         queue.end()
+        if delayed or queue.delayed:
+            self._scheduler.count_for_capacity(
+                one.source
+                for one in delayed | queue.delayed
+                if waits_for_capacity(one, is_reached=one in queue.delayed)
+            )
         self._scheduler.resume_admitting()
         if not self._scheduler.sees_queue:
             known = {*self._unstarted, *(one.source for one in admitted)}

@@ -247,6 +247,7 @@ class SchedulerSide:
         # Another connector may have what umbp has lost.
         if share and scheduler.sees_queue and not scheduler.batch.has_other_connector:
             lost = LostPrefixes(self._driver, self._capacity_misses, self._prefill, reads, share)
+        self._lost = lost
         self._matcher = TokenMatcher(
             driver=self._driver,
             rules=rules,
@@ -278,7 +279,9 @@ class SchedulerSide:
             scheduler=scheduler,
             runner_rewinds=self._runner_rewinds,
         )
-        self._resets = Resets(self._driver, self._link, self._shared_epoch, invalidation)
+        self._resets = Resets(
+            self._driver, self._link, self._shared_epoch, invalidation, scheduler.keeps_old_kv
+        )
         self._outcomes = Outcomes(
             driver=self._driver, rules=rules, invalidation=invalidation, scheduler=scheduler
         )
@@ -413,6 +416,8 @@ class SchedulerSide:
             self.retention.policy.is_disk_slow = self._disk.judge_reads(request.num_tokens)
         self._driver.give(self._link.finished(context, block_ids, is_reusable))
         self._capacity_misses.finished(context, block_ids)
+        if self._lost is not None:
+            self._lost.finished(context)
         sizes = {self._rules.hash_tokens, *(group.block_tokens for group in self._rules.groups)}
         ended = ended_copy(context.source, self._block_pool, sizes)
         self._pins.hand_over(context.source, ended)
@@ -642,6 +647,8 @@ class SchedulerSide:
     def close(self) -> None:
         """Implements ``shutdown``: undoes the patches of vLLM, and closes the clients."""
         self._scheduler.close()
+        if isinstance(self._shared_epoch, EpochWatch):
+            self._shared_epoch.close()
         if self._reuse is not None:
             self._reuse.close()
         if self.adapters is not None:

@@ -144,6 +144,7 @@ class ForeignScheduler(_AnyScheduler):
     """
 
     can_evict = can_restart = sees_queue = False
+    keeps_old_kv = True
     batch = VllmBatch(
         SimpleNamespace(running=(), max_num_active_reqs=0, lora_config=None, policy=None)
     )
@@ -181,7 +182,7 @@ class ForeignScheduler(_AnyScheduler):
 
     local_hits = drop_reservation = reset_despite_pins = _nothing
     start_over = restart = hide_old_kv = evict = cache_again = isolate = _nothing
-    on_fault = recover = _nothing
+    on_fault = recover = count_for_capacity = _nothing
 
 
 class VllmScheduler(_AnyScheduler):
@@ -222,6 +223,16 @@ class VllmScheduler(_AnyScheduler):
         if self._restarted:
             for request in [one for one in self._restarted if one.status.name != "PREEMPTED"]:
                 request.num_preemptions = self._restarted.pop(request)
+
+    def count_for_capacity(self, requests: Iterable[Any]) -> None:
+        """Makes vLLM count requests that umbp has passed over as waiting for capacity again.
+
+        vLLM calls them deferred until they start, so an autoscaler would overlook the queue.
+        """
+        scheduler = self._scheduler
+        if deferred := scheduler.deferred_waiting.intersection(requests):
+            scheduler.deferred_waiting -= deferred
+            scheduler.prefill_capacity_bound = True
 
     def drop_reservation(self, request: Any) -> None:
         """Makes vLLM reserve no more blocks for a request that has lost those of its load.
@@ -317,6 +328,12 @@ class VllmScheduler(_AnyScheduler):
             for one, count in references.items()
         )
 
+    @property
+    def keeps_old_kv(self) -> bool:
+        """Whether ``hide_old_kv`` can fail."""
+        # vLLM keeps auxiliary outputs under the hashes that a request has had so far.
+        return getattr(self._scheduler, "aux_output_connector", None) is not None
+
     def hide_old_kv(self) -> bool:
         """Keeps all KV that vLLM has now from later requests. Returns False if that cannot be."""
         if not self._isolate_started():
@@ -350,8 +367,7 @@ class VllmScheduler(_AnyScheduler):
 
         Returns False, and does nothing, if vLLM keeps auxiliary outputs.
         """
-        # vLLM keeps auxiliary outputs under the hashes that a request has had so far.
-        if getattr(self._scheduler, "aux_output_connector", None) is not None:
+        if self.keeps_old_kv:
             return False
         give_own_salt(request)
         return True
