@@ -153,37 +153,55 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lost prefix: the wait has no deadline",
-        "self.until_s.get(request, -math.inf) > now_s",
-        "request in self.until_s",
-        (LOST,),
-    ),
-    Mutant(
-        "lost prefix: a less urgent request passes",
-        "facts.is_behind = request.priority > self._priority",
-        "pass",
-        (LOST,),
-    ),
-    Mutant(
-        "lost prefix: it gives way although no other request waits",
-        "self._has_takers = self._is_taken",
-        "pass",
-        (LOST,),
-    ),
-    Mutant(
-        "lost prefix: a single loss is overload",
-        "_OVERLOAD_LOSSES: Final = 6",
-        "_OVERLOAD_LOSSES: Final = 0",
-        (LOST,),
-    ),
-    Mutant(
-        "lost prefix: overload ends while requests are set aside",
-        "is_overloaded = is_overloaded or one in self.until_s",
-        "pass",
+        "facts.asked_s >= request.standing.until_s or facts.is_idle",
+        "facts.asked_s == float('inf') or facts.is_idle",
         ("tests/unit/fsm/test_giving_way.py",),
     ),
     Mutant(
+        "lost prefix: a less urgent request passes",
+        "if request.priority > self._priority or len(",
+        "if len(",
+        (LOST,),
+    ),
+    Mutant(
+        "lost prefix: a new prompt passes",
+        "if lost_tokens or is_behind_aside:",
+        "if lost_tokens:",
+        (LOST,),
+    ),
+    Mutant(
+        "lost prefix: it gives way to a request that has just arrived",
+        "request.generation < one.generation <= facts.left_generation",
+        "request.generation < one.generation",
+        (LOST,),
+    ),
+    Mutant(
+        "lost prefix: it gives way although no hit saves time",
+        "and (is_paid or one.standing.saved_s)",
+        "",
+        (LOST,),
+    ),
+    Mutant(
+        "lost prefix: it gives way to a request that the engine never gets to",
+        "self._was_in_vain = self._priority < math.inf and not self._reached",
+        "pass",
+        (LOST,),
+    ),
+    Mutant(
+        "lost prefix: a retry begins a new wait",
+        "if (name, tokens) in self._known_s:",
+        "if False:",
+        (LOST,),
+    ),
+    Mutant(
+        "lost prefix: vLLM counts it as deferred",
+        "scheduler.deferred_waiting -= deferred",
+        "pass",
+        (LOST,),
+    ),
+    Mutant(
         "lost prefix: each step searches the system prompt",
-        "self._searched_tokens += facts.local_tokens",
+        "self._searched_tokens += self._local_tokens",
         "pass",
         (LOST,),
     ),
@@ -2962,6 +2980,18 @@ MUTANTS: Final = (
         ("tests/distributed/test_proxy.py::test_a_full_pool_is_evicted",),
     ),
     Mutant(
+        "soak: a comparison keeps the short limit on copies of the drawn engine",
+        "        timeout_ms=30_000,\n        stall_limit_ms=None,\n",
+        "        timeout_ms=30_000,\n",
+        (f"{FINDINGS}::test_a_comparison_has_no_limit_that_stops_the_engine_during_a_slow_load",),
+    ),
+    Mutant(
+        "soak: it expects decode KV whose state a pipeline writes late",
+        "            and not writes_states_late(*configs)\n",
+        "",
+        (f"{FINDINGS}::test_no_decode_kv_is_promised_whose_state_a_pipeline_writes_late",),
+    ),
+    Mutant(
         "soak: a router expects events of a load that has stalled",
         "if self.has_stalled:",
         "if False:",
@@ -3228,10 +3258,16 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "shared: a reset goes unnoticed during a stall",
-        " or read.result() != self._last_reset",
+        "a reset does not wait for an engine on a slow volume",
+        "for one in found if one.number not in numbers",
+        "for one in found if not numbers",
+        ("tests/cases/test_epoch_watch.py",),
+    ),
+    Mutant(
+        "an engine that no reset waits for keeps its hits during a stall",
+        " or self._isolate(request_id)",
         "",
-        ("tests/cases/test_shared_pool_epochs.py",),
+        ("tests/cases/test_epoch_watch.py",),
     ),
     Mutant(
         "a lookup server waits for a client that has left",
@@ -3557,8 +3593,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "streaming input: a later piece cannot forbid stores",
-        "0 if is_isolated(request) else ",
-        "",
+        "is_isolated(request) or request in",
+        "request in",
         (f"{STREAMING}::test_from_a_piece_with_other_parameters_on_no_kv_reaches_others",),
     ),
     Mutant(
@@ -3575,8 +3611,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reusable KV: a name counts in every engine",
-        "else self._secret)",
-        "else '')",
+        "self._secret if self._seen and",
+        "'' if self._seen and",
         (f"{REUSABLE}::test_a_name_that_reaches_the_engine_counts_only_in_this_engine",),
     ),
     Mutant(
@@ -3605,9 +3641,45 @@ MUTANTS: Final = (
     ),
     Mutant(
         "media names: a name without data is unknown",
-        "self._digests.get(key) or name",
-        "name",
+        "= self._digests.get(key)",
+        "= None",
         ("tests/cases/test_media_names.py",),
+    ),
+    Mutant(
+        "media names: a name that stays counts as a digest",
+        "if _has_no_names.get():",
+        "if True:",
+        ("tests/cases/test_media_names.py",),
+    ),
+    Mutant(
+        "tags: tenants share KV",
+        "        hash_tags(request)\n",
+        "",
+        ("tests/cases/test_tenant_tags.py",),
+    ),
+    Mutant(
+        "doubtful KV: a hit on it is stored",
+        "if (begin := next(found, None)) is not None:",
+        "if (begin := None) is not None:",
+        ("tests/property/test_doubtful_loads.py",),
+    ),
+    Mutant(
+        "doubtful KV: an earlier deferred store takes it",
+        "self._driver.withdraw_stores(doubtful.is_in)",
+        "pass",
+        ("tests/cases/test_doubtful_kv.py",),
+    ),
+    Mutant(
+        "doubtful KV: a subclass counts as exact",
+        "kind.__module__.startswith(_OF_VLLM) and ",
+        "",
+        ("tests/cases/test_doubtful_kv.py",),
+    ),
+    Mutant(
+        "releases: a nightly build counts as its last tag",
+        "named is not None and named > NEWEST",
+        "named is not None",
+        ("tests/unit/connector/test_untagged_builds.py",),
     ),
     Mutant(
         "store limits: LMCache's request to skip is stored",
@@ -4190,8 +4262,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "disk: a pool fills its volume",
-        "volume.free - FREE_SHARE * volume.total if",
-        "volume.free if",
+        "max(left - free_share * total, ",
+        "max(left, ",
         ("tests/unit/backends/cache/disk/test_disk_space.py",),
     ),
     Mutant(
@@ -4214,8 +4286,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "disk: a clock that jumps renews the write budget",
-        "min(up_s, time.time() - self.wall_s)",
-        "time.time() - self.wall_s",
+        "if self._age_at_boot_s is None:",
+        "if True:",
         ("tests/unit/backends/cache/disk/test_disk_budget.py",),
     ),
     Mutant(

@@ -644,3 +644,31 @@ def test_the_layers_of_a_failed_step_wait_for_a_load_in_stages():
         actions="add:392034 chat:654112 refill:209728",
     )
     check(scenario)
+
+
+@compares
+def test_a_comparison_has_no_limit_that_stops_the_engine_during_a_slow_load():
+    scenario = Scenario(
+        options=EngineOptions(load_async=False, stall_limit_ms=2000),
+        step_s=1.0,
+        traffic=Traffic(load_steps=12, requests=2),
+    )
+    check(scenario)
+
+
+@pytest.mark.skipif(vllm_is_before(0, 35), reason="the families are planned with 0.35 or later")
+def test_no_decode_kv_is_promised_whose_state_a_pipeline_writes_late():
+    scenario = Scenario(
+        options=EngineOptions(save_decode_cache=True, max_tokens=512, has_priorities=True),
+        family="Kimi K3 on three stages",
+        has_drafter=True,
+        features="reused_ids split_steps bursts long_answers some_unstored",
+        seed=12500000311,
+        actions=(
+            "complete:559307 chat:182055 step:545585 restore_rest:1003159 forget:1020454 "
+            "step:478448 restore_rest:92035 restore:930215 burst:561211 burst:215351 add:854849 "
+            "add:873324 step:582959 complete:966831 reuse_id:834174 complete:462736 forget:123995 "
+            "chat:721006 restore:49180 step:146267"
+        ),
+    )
+    check(scenario)

@@ -18,7 +18,7 @@ from lab.sim.models import EngineOptions, ModelKind, Sibling
 from soak.actions import is_on
 from soak.models import FAMILIES, cache_config_of, plan_of, request_blocks, why_impossible
 from soak.scenario import FAULTS, HARMLESS, ROOMY, Action, ActionKind, Feature, Scenario
-from soak.traffic import TOKENS_MAX, WHOLE_PROMPTS, Traffic
+from soak.traffic import TOKENS_MAX, WHOLE_PROMPTS, Crowd, Traffic
 
 ACTIONS: Final = (20, 300)
 NUMBERS: Final = 1 << 20
@@ -272,6 +272,30 @@ def draw_comparison(seed: int) -> Scenario:
         lookup_s=drawn.lookup_s,
         seed=seed,
         traffic=traffic,
+    )
+
+
+def draw_crowd(seed: int) -> Scenario:
+    """Draws an engine as ``draw`` does, and a class that saturates it beside a light one."""
+    pick = random.Random(-seed).choice
+    fixed = {"max_tokens": TOKENS_MAX, "max_requests": 32, "sibling": None, "kv_role": "kv_both"}
+    drawn = draw(seed, actions=1, is_quick=True, step_tokens=48, chunk_tokens=0, **fixed)
+    is_tiny = pick((False, True))
+    crowd = Crowd(
+        chats=pick((24, 48)),
+        burst=pick((1, 8)),
+        pause=pick((4, 6) if is_tiny else (3, 4)),
+        answer_tokens=pick((30, 60) if is_tiny else (2, 8)),
+        kept_percent=pick((0, 25, 50, 50)),
+        patience=pick((None, None, 20, 40)),
+        flood_clients=pick((None, None, 16) if is_tiny else (3, 6)),
+        flood_tokens=3 if is_tiny else pick((20, 30, 60)),
+        system_tokens=pick((0, 0, 96)),
+        is_flood_less_urgent=drawn.options.has_priorities and pick((False, True)),
+        room=pick((8, 24, 24)),
+    )
+    return Scenario(
+        options=drawn.options, adapters=drawn.adapters, step_s=0.1, seed=seed, crowd=crowd
     )
 
 

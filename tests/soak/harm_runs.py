@@ -31,7 +31,7 @@ _STATE_BLOCKS = 4
 _ATTENTION = -1
 """The last group of a simulated model is that of full attention, if the model has one."""
 _IN_LINE = (Wait.PLACE, Wait.RESERVED, Wait.STORE)
-_NO_TRANSFERS = {"max_load_tokens": 0, "max_offload_tokens": 0}
+NO_TRANSFERS = {"max_load_tokens": 0, "max_offload_tokens": 0}
 
 
 @attrs.define(eq=False)
@@ -122,6 +122,7 @@ def _model(scenario: Scenario, **changes: Any) -> SimModel:
         max_tokens=TOKENS_MAX,
         lookup_timeout_ms=LOOKUP_TIMEOUT_MS,
         timeout_ms=30_000,
+        stall_limit_ms=None,
         sibling=sibling and attrs.evolve(sibling, load_percent=0),
     )
     groups = model_of(Scenario(options=options)).groups
@@ -143,12 +144,12 @@ def _store(scenario: Scenario, asks: list[Ask], world: SimWorld) -> None:
         try:
             engine.drain()
         except NoProgress as error:
-            raise _hang(engine, "while it fills the pool") from error
+            raise hang_of(engine, "while it fills the pool") from error
     engine.close()
     world.stores, world.oracle = engine.world.stores, engine.world.oracle
 
 
-def _hang(engine: OfferingEngine, when: str) -> NoProgress:
+def hang_of(engine: OfferingEngine, when: str) -> NoProgress:
     is_vllms = last_chunk_is_empty(engine) and not restore_is_dead_end(engine)
     error = VllmHangs if is_vllms else NoProgress
     return error(f"the engine hangs {when}")
@@ -198,14 +199,14 @@ class _WatchedEngine(OfferingEngine):
             before, tokens = tokens, sum(one.received for one in self.requests)
             vain_steps = vain_steps + 1 if tokens == before and self.live() else 0
             if vain_steps > _PATIENCE_STEPS:
-                raise _hang(self, f"{'with' if restores else 'without'} restores")
+                raise hang_of(self, f"{'with' if restores else 'without'} restores")
         return record
 
     def _add(self, ask: Ask, restores: bool) -> Any:
         return self.add(
             (*ask.conversation, *range(QUESTION_TOKENS)),
             ask.answer_tokens,
-            sampling=None if restores else {"extra_args": {"kv_transfer_params": _NO_TRANSFERS}},
+            sampling=None if restores else {"extra_args": {"kv_transfer_params": NO_TRANSFERS}},
             priority=ask.priority,
             lora_request=adapter_request(ask.adapter),
         ).source

@@ -181,7 +181,8 @@ def why_impossible(scenario: Scenario) -> str | None:
         "vLLM refuses adapters without --enable-lora": scenario.adapters and not options.max_loras,
     }
     reason = next((reason for reason, holds in reasons.items() if holds), None)
-    is_sized = reason is None and not scenario.traffic and options.num_blocks != ROOMY
+    is_compared = scenario.traffic or scenario.crowd
+    is_sized = reason is None and not is_compared and options.num_blocks != ROOMY
     if is_sized and options.num_blocks <= request_blocks(scenario):
         return "vLLM does not start without room for the longest request"
     return reason

@@ -16,6 +16,7 @@ from lab.sim.workers import SimBatch
 from soak.engine import ScenarioEngine
 from soak.store_limits import store_limit
 from soak.watcher import Watcher
+from umbp.connector.vllm_compat.pipeline import writes_states_late
 from umbp.keys import PREFIX_BYTES, split_prefix
 
 
@@ -86,15 +87,24 @@ class NothingLost(Watcher):
     def _unstored_hashes(self, request: SimRequest) -> list[bytes]:
         """Returns the hashes of the KV that the client, the options or umbp keep from the pool."""
         source, hashes = request.source, request.source.block_hashes
-        has_left = self.engine.connector.scheduler_side.retention.policy.has_skipped_decode_kv
-        stores_answers = self.engine.options.save_decode_cache and not has_left
-        count = len(hashes if stores_answers else self._prompt_hashes(request))
+        count = len(hashes if self._stores_answers() else self._prompt_hashes(request))
         if (limit := store_limit(source)) is not None:
             # rare-cases.md: a state inside an attention block is stored with that whole block.
             cut = (x.block_tokens for x in self._rules.groups if x.is_fine and not x.is_state)
             limit -= limit % max(cut, default=1)
             count = min(count, limit // self._rules.hash_tokens)
         return hashes[count:]
+
+    def _stores_answers(self) -> bool:
+        """lifecycle.md names the decode KV that umbp leaves out."""
+        engine, checkpoints = self.engine, self._rules.checkpoints
+        configs = engine.scheduler.vllm_config, engine.scheduler.kv_cache_config
+        return (
+            engine.options.save_decode_cache
+            and not engine.connector.scheduler_side.retention.policy.has_skipped_decode_kv
+            and not writes_states_late(*configs)
+            and (checkpoints is None or checkpoints.in_outputs)
+        )
 
     def _unoffered_states(self) -> set[tuple[int, bytes]]:
         """Returns the states that vLLM offers too late or never. lifecycle.md names them."""

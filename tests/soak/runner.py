@@ -21,6 +21,7 @@ from soak.alone import (
     other_loads_block_each_other,
     restore_is_dead_end,
 )
+from soak.crowds import require_no_harm
 from soak.digest import Digest
 from soak.engine import ScenarioEngine, calm_plan, open_world
 from soak.harm_bounds import Comparison, require
@@ -72,18 +73,31 @@ class Outcome:
     digest: int
 
 
+_CUT: Final = Outcome(steps=0, requests=0, stopped=True, counters={}, judged={}, digest=0)
+
+
 def check(scenario: Scenario) -> Outcome | None:
-    """Raises an error if a scenario fails. It may have actions or traffic."""
+    """Raises an error if a scenario fails. It may have actions, traffic or a crowd."""
+    if scenario.crowd is not None:
+        return compare_waits(scenario)
     if scenario.traffic is None:
         return run(scenario)
     with contextlib.suppress(VllmHangs):
         require(Comparison.of(scenario).bounds())
         return None
-    cut = Outcome(steps=0, requests=0, stopped=True, counters={}, judged={}, digest=0)
     with contextlib.suppress(VllmHangs):
         require(Comparison.with_whole_steps(scenario).bounds())
-        return attrs.evolve(cut, needs_whole_steps=True)
-    return attrs.evolve(cut, vllm_hangs=True)
+        return attrs.evolve(_CUT, needs_whole_steps=True)
+    return attrs.evolve(_CUT, vllm_hangs=True)
+
+
+def compare_waits(scenario: Scenario) -> Outcome:
+    """Serves a crowd with umbp, under all ``WATCHERS``, and as vLLM alone would."""
+    try:
+        engine = require_no_harm(scenario, WATCHERS)
+    except VllmHangs:
+        return attrs.evolve(_CUT, vllm_hangs=True)
+    return _outcome(engine, digest=0)
 
 
 def run(
@@ -124,6 +138,10 @@ def run(
             raise
         if not engine.vllm_hangs:
             engine.close()
+    return _outcome(engine, digest.value())
+
+
+def _outcome(engine: ScenarioEngine, digest: int) -> Outcome:
     return Outcome(
         steps=engine.steps,
         requests=len(engine.requests),
@@ -131,7 +149,7 @@ def run(
         vllm_hangs=engine.vllm_hangs,
         counters=engine.counters(),
         judged={one.promise: len(one.judged) for one in engine.watchers if one.applies},
-        digest=digest.value(),
+        digest=digest,
     )
 
 

@@ -8,7 +8,7 @@ from typing import Final
 import attrs
 
 from lab.sim.options import EngineOptions, ModelKind
-from soak.traffic import Traffic
+from soak.traffic import Crowd, Traffic
 from umbp.connector.reporting.kv_events import ANNOUNCED_MAX
 from umbp.fsm.limits import PATIENCE_S
 
@@ -217,6 +217,7 @@ class Scenario:
         actions: Also as a text, such as ``"add:12 step:3"``.
         traffic: If given, the engine serves it with restores and without them, and has no actions.
             The traffic then decides the size of the GPU KV cache, and how long transfers take.
+        crowd: The same for the comparison of each class's waits. ``step_s`` is then a full step.
     """
 
     options: EngineOptions = attrs.Factory(EngineOptions)
@@ -235,6 +236,7 @@ class Scenario:
     seed: int = 0
     actions: tuple[Action, ...] = attrs.field(default=(), converter=_actions)
     traffic: Traffic | None = None
+    crowd: Crowd | None = None
 
     @property
     def is_fault_free(self) -> bool:

@@ -142,6 +142,8 @@ def test_every_patch_of_the_scheduler_is_counted():
     in_front_ends = {"media_names.py", "prompt_ids.py"}
     # The simulator's second connector only loads. tests/e2e/test_moriio.py has one that sends.
     beside_senders = {"other_connectors.py"}
+    # The soak sends no tags. cases/test_tenant_tags.py does.
+    around_the_scheduler.add("tags.py")
     without_probes = around_the_scheduler | in_workers | in_front_ends | beside_senders
     assert files <= without_probes, "add a Probe"
 

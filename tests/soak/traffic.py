@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The requests that an engine serves twice, for the comparison with and without restores."""
+"""The requests that an engine serves twice, for the comparisons with and without restores."""
 
 import random
 from typing import Final
@@ -75,3 +75,35 @@ class Traffic:
             )
             for number in range(self.requests)
         ]
+
+
+@attrs.frozen(kw_only=True)
+class Crowd:
+    """Chats that come back one after the other, beside a *flood* of requests that never pauses.
+
+    Times count in full steps. The defaults are the simplest values.
+
+    Attributes:
+        burst: So many chats come at once at the start.
+        pause: The mean time between two further chats.
+        kept_percent: How many of the chats the pool still has. The GPU has none.
+        patience: A chat gives up after this time without a first token, and tries twice more.
+        flood_clients: Each sends its next request when its last one has its first token. None: a
+            request arrives in every step.
+        flood_tokens: The new tokens of each such request.
+        system_tokens: The prefix that these requests share.
+        is_flood_less_urgent: This needs an engine with priorities.
+        room: For how many chats the GPU has room.
+    """
+
+    chats: int = 24
+    burst: int = 1
+    pause: int = 6
+    answer_tokens: int = 2
+    kept_percent: int = 0
+    patience: int | None = None
+    flood_clients: int | None = None
+    flood_tokens: int = 3
+    system_tokens: int = 0
+    is_flood_less_urgent: bool = False
+    room: int = 24

@@ -9,7 +9,14 @@ from typing import Final, NamedTuple
 
 from lab.releases import vllm_is_before
 from soak.findings import Finding, attempt
-from soak.generator import draw, draw_comparison, draw_lossless, draw_rare, with_fewer_hangs
+from soak.generator import (
+    draw,
+    draw_comparison,
+    draw_crowd,
+    draw_lossless,
+    draw_rare,
+    with_fewer_hangs,
+)
 from soak.pairs import draw_pairs, name_of_pair, pairs_of, with_chats, with_traits
 from soak.patches import counting_patches
 from soak.rows import counting_rows
@@ -22,13 +29,14 @@ SORTS: Final = {
     "with a real model's groups": lambda scenario: scenario.family,
     "with real pools": lambda scenario: scenario.options.real_pool,
     "compared without restores": lambda scenario: scenario.traffic,
+    "with a class that saturates the engine": lambda scenario: scenario.crowd,
 }
 """The summary says how many scenarios were of each sort."""
 VLLM_HANGS: Final = "in which vLLM hangs without umbp, too"
 WHOLE_STEPS: Final = "compared again with larger steps, because vLLM hangs after a full one"
 REQUESTS: Final = "requests"
 _ROUND: Final = 12
-"""Of so many seeds, one gives a comparison, one a rare engine, and two lose nothing."""
+"""Of so many seeds, one each gives a comparison, a crowd and a rare engine. Two lose nothing."""
 _PAIRS_EVERY: Final = 4
 
 
@@ -52,6 +60,8 @@ def scenario_of(seed: int, settings: Settings) -> Scenario:
     # The comparison's measures model the queue of vLLM 0.35.
     if seed % _ROUND == _ROUND - 1 and not vllm_is_before(0, 35):
         return draw_comparison(seed)
+    if seed % _ROUND == 3:
+        return draw_crowd(seed)
     if seed % _ROUND == _ROUND - 2:
         return with_traits(draw_rare(seed))
     if seed % _PAIRS_EVERY == 1:

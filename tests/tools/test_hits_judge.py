@@ -13,11 +13,12 @@ import pytest
 from benchmarks.hits.judge import verdict
 from benchmarks.hits.judge.flags import DRAWN, FAMILIES
 from benchmarks.hits.judge.main import Judge, main
-from benchmarks.hits.judge.setups import BACKENDS, draw_setup
+from benchmarks.hits.judge.setups import BACKENDS, Flood, draw_setup
 from benchmarks.hits.judge.verdict import ClassFigures, Figures, Gap, Key, Outcome
 from benchmarks.hits.judge.versions import commit_of, last_release
 from benchmarks.hits.random_traffic import length
 from lab.releases import vllm_is_before
+from lab.waiting import Waits
 from umbp.errors import ConfigError
 
 ROOT = Path(__file__).parents[2]
@@ -60,6 +61,14 @@ def test_the_draws_have_each_flag_family_backend_and_kind_of_client(setups):
     classes = [one for setup in setups for one in setup.classes]
     assert min(one.load for one in classes) < 0.5 < 20 < max(one.load for one in classes)
     assert len({(one.waits_for_end, one.retries) for one in classes}) == 4
+
+
+def test_some_draws_have_a_class_that_saturates_the_engines_beside_a_light_one(setups):
+    pairs = [one.classes for one in setups if isinstance(one.classes[-1], Flood)]
+    assert {light.retries for light, _ in pairs} == {False, True}
+    assert all(light.load < 1 for light, _ in pairs)
+    kinds = {(flood.own_tokens > 100, flood.system_tokens > 0) for _, flood in pairs}
+    assert len(kinds) == 4
 
 
 def test_the_disks_range_from_starved_to_fast_and_from_small_to_large(setups):
@@ -129,6 +138,16 @@ def test_no_class_may_wait_much_longer_than_with_vllm_alone(setups, rival, p90_s
     first, second = theirs.classes
     ours = Figures(theirs.seconds, (first, attrs.evolve(second, ttft_p90_s=p90_s)))
     assert Gap.of(setups[0], rival, [ours], [theirs]).is_behind == is_behind
+
+
+@pytest.mark.parametrize(("steps", "is_behind"), [(10, False), (39, True)])
+def test_a_wait_below_a_second_counts_in_steps(setups, steps, is_behind):
+    def waiting(*numbers):
+        (one,) = figures((10, 100)).classes
+        return [Figures(60, (attrs.evolve(one, waits=Waits(*numbers)),))]
+
+    ours, alone = waiting(0.11, 0.11, steps, steps), waiting(0.1, 0.1, 3, 3)
+    assert Gap.of(setups[0], "none", ours, alone).is_behind == is_behind
 
 
 @pytest.mark.parametrize(("later_turns", "is_lost"), [(100, False), (80, True), (None, True)])

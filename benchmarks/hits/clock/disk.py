@@ -196,7 +196,7 @@ def open_disks(
     capacity_bytes = int(disk.size * blocks * block_bytes)
 
     def volume(_: object) -> SimpleNamespace:
-        return SimpleNamespace(total=capacity_bytes, free=math.inf)
+        return SimpleNamespace(total=capacity_bytes, used=0, free=math.inf)
 
     def objects_per_call(object_bytes: int, *_: int) -> int:
         return max(1, int(_CALL_BYTES / scale / object_bytes))

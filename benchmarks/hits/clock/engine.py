@@ -74,6 +74,14 @@ class TimedEngine:
         self._has_arrival = False
         self._prefill_interval = getattr(scheduler.scheduler_config, "prefill_schedule_interval", 1)
         self._step_count = 0
+        self._ended_steps = 0.0
+
+    def steps_until(self, now_s: float) -> float:
+        """Returns how many steps a real engine would have run, where this one runs many as one."""
+        step = self._step
+        if step is None or not (step.decoding and step.decode_s):
+            return self._ended_steps
+        return self._ended_steps + (now_s - step.begun_s) / step.decode_s
 
     def add(self, request_id: str, job: Job) -> None:
         """Puts a job into vLLM's queue."""
@@ -92,6 +100,7 @@ class TimedEngine:
         )
         self._scheduler.add_request(request)
         self.jobs[request_id] = job
+        job.arrived_step = self.steps_until(job.arrived_s)
         self._wake(job.arrived_s)
 
     def abort(self, request_id: str, now_s: float) -> None:
@@ -139,6 +148,7 @@ class TimedEngine:
 
     def _complete(self, step: _Step, now_s: float) -> bool:
         """Hands vLLM the results of a step. Returns whether a transfer has ended."""
+        self._ended_steps = max(self._ended_steps + 1, self.steps_until(now_s))
         for job in step.decoding:
             job.reached += (now_s - step.begun_s) / step.decode_s if step.decode_s else 1
         while self._disk_reports and self._disk_reports[0].due_s <= now_s:
@@ -158,6 +168,7 @@ class TimedEngine:
             return None if is_prefill else job
         if job.first_s is None:
             job.begin_answer(now_s, self._blocks)
+            job.first_step = self._ended_steps
         if job.tokens_to_event > _ROUNDING:
             return job
         if job.stops:

@@ -40,6 +40,7 @@ class Job:
         had_tokens: The longest prefix that has had KV, at first in an earlier turn.
         computed: Tokens of its prompt that vLLM has computed, and any that it has computed again.
         priority: As in vLLM, the lowest is the most urgent.
+        arrived_step: How many steps its engine had run by then. So has ``first_step``.
     """
 
     agent: int
@@ -52,6 +53,8 @@ class Job:
     had_tokens: int = attrs.field(init=False)
     computed: int = 0
     priority: int = 0
+    arrived_step: float = attrs.field(default=0.0, init=False)
+    first_step: float | None = attrs.field(default=None, init=False)
     _position: int = attrs.field(default=-1, init=False)
     _hit_tokens: int = attrs.field(default=0, init=False)
 

@@ -30,6 +30,7 @@ class Run:
         self.now_s = 0.0
         self.jobs: list[Job] = []
         self.engines: list[TimedEngine] = []
+        self.engine_of: dict[Job, TimedEngine] = {}
         self._on_end = on_end
         self._order = itertools.count()
         self._actions: list[tuple[float, int, Callable[[], object]]] = []
@@ -78,6 +79,7 @@ class Run:
         """Gives a job to the balancer's engine. Returns a function that aborts it."""
         self.jobs.append(job)
         engine = self.engines[self._balancer(job.turn, [len(one.jobs) for one in self.engines])]
+        self.engine_of[job] = engine
         engine.add(request_id := f"turn-{len(self.jobs)}", job)
         return lambda: engine.abort(request_id, self.now_s)
 

@@ -15,10 +15,11 @@ from benchmarks.hits.clock.jobs import Job
 from benchmarks.hits.clock.run import Run
 from benchmarks.hits.clock.times import TIMES
 from benchmarks.hits.engine import Hung
-from benchmarks.hits.judge.setups import TURNS, WARM_UP_TURNS, ClientClass, Setup
+from benchmarks.hits.judge.setups import TURNS, WARM_UP_TURNS, ClientClass, Flood, Setup
 from benchmarks.hits.judge.verdict import ClassFigures, Figures
 from benchmarks.hits.random_traffic import Request, length
 from benchmarks.hits.trace import Turn
+from lab.waiting import Waited, Waits
 
 _Client: TypeAlias = Iterator[list[Request]]
 """Yields the requests of each turn."""
@@ -33,6 +34,7 @@ _HUNG_S: Final = 20_000.0
 """An engine hangs if no answer ends for this many simulated seconds."""
 _SENT_MAX: Final = 5 * TURNS
 """A run in which most clients give up ends after this many requests."""
+_FLOODED_SENT_MAX: Final = 2 * TURNS
 
 
 def as_turn(request: Request, hash_tokens: int, origin: int) -> Turn:
@@ -64,6 +66,19 @@ class _Clients:
         # The tokens of each piece of text that an earlier request has had.
         self._known: dict[int, int] = {}
         self.gave_up: dict[Job, float] = {}
+        # The first try of each turn by its last one, and the engine's steps when a job gave up.
+        self._first_tries: dict[Job, Job] = {}
+        self._gave_up_steps: dict[Job, float] = {}
+
+    def waits(self, begin_s: float) -> Iterator[Waited]:
+        """Yields each turn's wait from its first try, unless that wait was over at ``begin_s``."""
+        run = self._run
+        for job, first in self._first_tries.items():
+            end_s = job.first_s or self.gave_up.get(job, run.now_s)
+            steps = job.first_step or self._gave_up_steps.get(job)
+            steps = steps or run.engine_of[job].steps_until(run.now_s)
+            if end_s > begin_s:
+                yield Waited(end_s - first.arrived_s, steps - first.arrived_step)
 
     def begin(self) -> None:
         for _ in range(self.spec.count):
@@ -77,11 +92,11 @@ class _Clients:
     def _pause(self, client: _Client) -> None:
         def ask() -> None:
             for request in next(client):
-                self._send(client, request, may_retry=self.spec.retries)
+                self._send(client, request)
 
         self._run.after(self._dice.expovariate(1 / self._pause_s), ask)
 
-    def _send(self, client: _Client, request: Request, *, may_retry: bool) -> None:
+    def _send(self, client: _Client, request: Request, first_try: Job | None = None) -> None:
         run, spec = self._run, self.spec
         turn = as_turn(request, self._hash_tokens, self._at << 48)
         known = sum(min(len(one), self._known.get(one.start, 0)) for one in request.prompt)
@@ -89,7 +104,8 @@ class _Clients:
             self._known[one.start] = max(len(one), self._known.get(one.start, 0))
         turn = attrs.evolve(turn, shared_tokens=known)
         job = Job(self._at, turn, run.now_s, priority=self._priority(request))
-        self._open[job] = client, request
+        self._open[job], self._first_tries[job] = (client, request), first_try or job
+        may_retry = spec.retries and first_try is None
         abort = run.send(job)
         if spec.patience_s < math.inf:
             answer_s = 2 * job.turn.answer_tokens * TIMES[self._setup.family].step_s
@@ -101,8 +117,9 @@ class _Clients:
             return
         abort()
         self.gave_up[job] = self._run.now_s
+        self._gave_up_steps[job] = self._run.engine_of[job].steps_until(self._run.now_s)
         if may_retry:
-            self._send(*self._open.pop(job), may_retry=False)
+            self._send(*self._open.pop(job), self._first_tries.pop(job))
         else:
             self.ended(job)
 
@@ -134,18 +151,22 @@ class ClassRun(Run):
         Raises:
             Hung: No answer has ended for a long time.
         """
-        while len(self._ends_s) < TURNS and len(self.jobs) < _SENT_MAX:
+        is_flooded = any(isinstance(one, Flood) for one in self._setup.classes)
+        sent_max = _FLOODED_SENT_MAX if is_flooded else _SENT_MAX
+        while len(self._ends_s) < TURNS and len(self.jobs) < sent_max:
             if not self.advance((self._ends_s or [0])[-1] + _HUNG_S):
                 raise Hung(f"no answer ends after {len(self._ends_s)} turns")
-        warm_up = min(WARM_UP_TURNS, len(self._ends_s) // 3)
+        warm_up = min(WARM_UP_TURNS, len(self._ends_s) // (1 if is_flooded else 3))
         begin_s = self._ends_s[warm_up - 1] if warm_up else 0.0
         classes = tuple(self._figures(at, begin_s) for at in range(len(self._classes)))
         return Figures(self.now_s - begin_s, classes)
 
     def _ended(self, job: Job) -> None:
-        self._ends_s.append(self.now_s)
-        self._classes[job.agent].ended(job)
-        self._begin_classes()
+        clients = self._classes[job.agent]
+        clients.ended(job)
+        if not isinstance(clients.spec, Flood):
+            self._ends_s.append(self.now_s)
+            self._begin_classes()
 
     def _begin_classes(self) -> None:
         for clients in self._classes:
@@ -173,4 +194,5 @@ class ClassRun(Run):
             prefill_tokens=sum(one.computed for one in served),
             ttft_p50_s=round(p50, 3),
             ttft_p90_s=round(p90, 3),
+            waits=Waits.of(self._classes[at].waits(begin_s)),
         )

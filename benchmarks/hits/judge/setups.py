@@ -6,7 +6,7 @@ import itertools
 import math
 from collections.abc import Iterator
 from statistics import fmean
-from typing import Final
+from typing import Any, Final
 
 import attrs
 
@@ -43,6 +43,9 @@ _RARE_ODDS: Final = 0.3
 _PRIORITIES: Final = "classes", "classes", "spread", "deadlines"
 _ORDERS: Final = "policy", "cache_aware_admission_window"
 _AGENTS: Final = {"kind": "waves", "turns": 30, "go_on": 1, "samples": 1}
+_FLOOD_EVERY, _FLOOD_AT = 5, 3
+"""One draw in five has a class that saturates the engines, beside a light one."""
+_NO_PAUSE_LOAD: Final = 1000
 _CONTEXTS_MIN: Final = 4
 """A GPU holds at least this many requests of the mean length."""
 
@@ -123,6 +126,29 @@ class ClientClass:
             words += [f"wait {self.patience_s:.0f} s for {what}" + " and retry" * self.retries]
         shape = " ".join(f"{key}={value}" for key, value in self.stream(0).shape.items())
         return f"{', '.join(words)}: {shape}"
+
+
+@attrs.frozen(slots=False, kw_only=True)
+class Flood(ClientClass):
+    """A batch job, or a stream of tiny requests. It never pauses, and each prompt is new.
+
+    Its answers do not count towards the end of a run.
+    """
+
+    system_tokens: int
+    own_tokens: int
+
+    def conversations(self, seed: int) -> Iterator[Iterator[list[Request]]]:
+        system = (range(self.system_tokens),) * bool(self.system_tokens)
+        for number in itertools.count():
+            begin = self.system_tokens + number * (self.own_tokens + self.answer_tokens)
+            end = begin + self.own_tokens
+            prompt = *system, range(begin, end)
+            yield iter([[Request(number, number, prompt, range(end, end + self.answer_tokens))]])
+
+    def __str__(self) -> str:
+        prompts = f"{self.system_tokens} shared and {self.own_tokens} new tokens"
+        return f"{self.count} clients without a pause: {prompts}, answers of {self.answer_tokens}"
 
 
 @attrs.frozen
@@ -214,12 +240,39 @@ def _draw_class(name: str, load: float, *, is_first_to_begin: bool) -> ClientCla
     return clients
 
 
+def _long_talks(name: str, *fields: Any, **more: Any) -> ClientClass:
+    """Returns a class with these fields, whose conversations have many turns."""
+    drawn = (ClientClass(f"{name} {at}", *fields, **more) for at in itertools.count())
+    return next(one for one in drawn if _AGENTS.items() <= one.stream(0).shape.items())
+
+
+def _draw_flood(number: int, dice: Dice) -> tuple[ClientClass, Flood]:
+    """Returns conversations that leave the engines time, and a class that takes all of it."""
+    is_tiny = dice.random() < 0.5
+    # Beside tiny requests, many long answers are under way in an engine that has room.
+    answer_tokens = dice.choice([8, 32] if is_tiny else [1, 2])
+    fields = dice.randint(60, 120), 256, answer_tokens, dice.uniform(0.5, 0.9)
+    light = _long_talks(f"{number}.light", *fields)
+    if dice.random() < 0.4:
+        light = attrs.evolve(light, patience_s=dice.between(10, 60), retries=True)
+    own_tokens = round(dice.between(16, 64) if is_tiny else dice.between(2000, 16000))
+    return light, Flood(
+        f"{number}.flood",
+        count=round(dice.between(2, 6)),
+        block_tokens=light.block_tokens,
+        answer_tokens=1 if is_tiny else 10,
+        load=_NO_PAUSE_LOAD,
+        begin_turns=WARM_UP_TURNS,
+        system_tokens=dice.choice([0, 0, 2048 if is_tiny else 32768]),
+        own_tokens=own_tokens,
+    )
+
+
 def _draw_agents(number: int, dice: Dice) -> tuple[ClientClass, ClientClass]:
     """Returns a monitor or a few interactive users, and a queue of long conversations."""
     rare = ClientClass(f"{number}.rare", dice.randint(1, 3), 32, 1, dice.between(0.005, 0.03))
     count, load = dice.randint(20, 50), dice.between(5, 30)
-    drawn = (ClientClass(f"{number}.agents {at}", count, 256, 4, load) for at in itertools.count())
-    return rare, next(one for one in drawn if _AGENTS.items() <= one.stream(0).shape.items())
+    return rare, _long_talks(f"{number}.agents", count, 256, 4, load)
 
 
 def draw_setup(number: int) -> Setup:
@@ -239,13 +292,18 @@ def draw_setup(number: int) -> Setup:
     )
     own = Dice(f"rare class {number}")
     has_rare = own.random() < _RARE_ODDS and flags.keys().isdisjoint(_ORDERS)
-    if has_rare:
+    has_flood = number % _FLOOD_EVERY == _FLOOD_AT
+    if has_flood:
+        classes, has_rare = _draw_flood(number, own), False
+    elif has_rare:
         classes, flags["policy"] = _draw_agents(number, own), "priority"
-    samples = [one.sample for one in classes]
+    samples = [one.sample for one in classes if not isinstance(one, Flood)]
     typical = fmean(length(one.prompt) + len(one.answer) for some in samples for one in some)
     needed = sum(map(working_set, samples)) / typical / engines
     pool = round(dice.between(1, 8), 1)
     share = dice.between(0.6, 1) if has_rare else dice.between(0.2, 1.6)
+    if has_flood:  # The GPU has room for the running requests, and the pool loses many others.
+        pool, share = round(own.between(0.3, 1.5), 1), own.between(0.3, 0.9)
     contexts = max(_CONTEXTS_MIN, round(share * needed / (1 + pool)))
     priorities = dice.choice(["classes"] if has_rare else _PRIORITIES)
     sizes = engines, contexts, round(typical), pool

@@ -7,6 +7,7 @@ import operator
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import Any, Final, NamedTuple
 
 import attrs
@@ -14,6 +15,7 @@ import attrs
 from benchmarks.hits.clock.cases import ALONE
 from benchmarks.hits.judge.setups import Setup
 from benchmarks.hits.result_files import locked
+from lab.waiting import Waits, harm
 from umbp.errors import ConfigError
 
 OURS: Final = "umbp"
@@ -26,7 +28,7 @@ LATE: Final = 1.3
 _NOTICED_S: Final = 1.0
 """A shorter p90 TTFT counts as this long, because a load may take longer than a tiny prefill."""
 
-_ROW: Final = "  {:<20}{:>10}{:>7}{:>7}{:>9}{:>10}{:>9}{:>9}"
+_ROW: Final = "  {:<20}{:>10}{:>7}{:>7}{:>9}{:>10}{:>9}{:>9}{:>9}{:>9}"
 
 
 @attrs.frozen
@@ -37,6 +39,7 @@ class ClassFigures:
         work_s: The time that its turns would take of an engine that never misses.
         prompt_tokens: Those of all requests that got a first token.
         new_tokens: Those among them that no earlier request had.
+        waits: From each turn's first try to its first token.
     """
 
     turns: int
@@ -47,6 +50,7 @@ class ClassFigures:
     prefill_tokens: int
     ttft_p50_s: float
     ttft_p90_s: float
+    waits: Waits = attrs.field(default=(0, 0, 0, 0), converter=Waits._make)
 
 
 @attrs.frozen
@@ -125,18 +129,25 @@ def _p90s(runs: Sequence[Figures]) -> Iterator[float]:
         yield sum(max(_NOTICED_S, one.ttft_p90_s) for one in same)
 
 
+def _waits(runs: Sequence[Figures]) -> Iterator[Waits]:
+    """Yields the means of each class's waits."""
+    for same in zip(*(run.classes for run in runs), strict=True):
+        yield Waits(*map(fmean, zip(*(one.waits for one in same), strict=True)))
+
+
 class Gap(NamedTuple):
     """How far umbp is behind a rival. Below 1, it is ahead.
 
     A faster contender gets further in a stream, so two never serve the same requests. Turns
     therefore count by their work, and both get the same share of new tokens. ``wait`` is the
-    highest ratio of a class's p90 TTFT.
+    highest ratio of a class's p90 TTFT, and ``harm`` the highest result of ``lab.waiting.harm``.
     """
 
     rival: str
     turns: float
     prefill: float
     wait: float
+    harm: float
 
     @classmethod
     def of(
@@ -149,24 +160,27 @@ class Gap(NamedTuple):
         # A class that one of them has not served says nothing about prefill.
         prefill = 1.0 if any(map(math.isnan, shares)) else shares[0] / shares[1]
         wait = max(map(operator.truediv, _p90s(ours), _p90s(theirs)))
-        return cls(rival, other / mine if mine else math.inf if other else 1.0, prefill, wait)
+        turns = other / mine if mine else math.inf if other else 1.0
+        most = max(map(harm, _waits(ours), _waits(theirs))) if rival == ALONE else 0.0
+        return cls(rival, turns, prefill, wait, most)
 
     @property
     def is_behind(self) -> bool:
         """Whether it is behind by a fifth, or lets a class wait much longer than vLLM alone."""
         is_late = self.rival == ALONE and self.wait >= LATE
-        return is_late or max(self.turns, self.prefill) >= BEHIND
+        return is_late or self.harm > 1 or max(self.turns, self.prefill) >= BEHIND
 
     def __str__(self) -> str:
         return (
             f"{self.rival} serves {self.turns:.2f} times umbp's turns, and umbp has "
             f"{self.prefill:.2f} times its urgent prefill and {self.wait:.2f} times its p90 TTFT"
-        )
+        ) + f", and a class waits {self.harm:.2f} times its limit" * (self.harm > 1)
 
 
 def rows(outcomes: Mapping[str, Outcome]) -> Iterator[str]:
     """Yields a table with each contender's turns, and with each class's prefill and TTFT."""
-    yield _ROW.format("", "turns/min", "class", "turns", "gave up", "prefill", "p50 s", "p90 s")
+    times = "p50 s", "p90 s", "longest", "steps"
+    yield _ROW.format("", "turns/min", "class", "turns", "gave up", "prefill", *times)
     for name, outcome in outcomes.items():
         if (figures := outcome.figures) is None:
             yield f"  {name:<20} failed: {outcome.error}"
@@ -174,7 +188,8 @@ def rows(outcomes: Mapping[str, Outcome]) -> Iterator[str]:
         head = name, f"{60 * sum(one.turns for one in figures.classes) / figures.seconds:.1f}"
         for at, one in enumerate(figures.classes):
             share = f"{one.prefill_tokens / one.prompt_tokens:.1%}" if one.prompt_tokens else ""
-            waits = f"{one.ttft_p50_s:.2f}", f"{one.ttft_p90_s:.2f}"
+            numbers = one.ttft_p50_s, one.ttft_p90_s, one.waits.longest_s, one.waits.mean_steps
+            waits = (f"{number:.2f}" for number in numbers)
             yield _ROW.format(
                 *(("", "") if at else head), at, one.turns, one.gave_up, share, *waits
             )
