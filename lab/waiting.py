@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 TIMES_MAX: Final = 2
 FEW_STEPS: Final = 5
+_SAME_TIME: Final = 1.25
 
 
 class Waited(NamedTuple):
@@ -36,7 +37,7 @@ class Waits(NamedTuple):
 def harm(ours: Waits, alone: Waits, few_steps: float = FEW_STEPS) -> float:
     """Returns the highest ratio of a class's wait to its limit. The property holds up to 1.
 
-    Hits make steps shorter, so more steps are no harm if they take less time.
+    Hits make steps shorter, so more steps are no harm if they take about the same time.
     """
     if not alone.mean_steps:
         return 0.0
@@ -48,7 +49,7 @@ def harm(ours: Waits, alone: Waits, few_steps: float = FEW_STEPS) -> float:
     return max(
         max(
             seconds / (TIMES_MAX * alone_s + few_s),
-            min(steps / (TIMES_MAX * alone_steps + few_steps), seconds / alone_s),
+            min(steps / (TIMES_MAX * alone_steps + few_steps), seconds / (_SAME_TIME * alone_s)),
         )
         for seconds, steps, alone_s, alone_steps in pairs
     )

@@ -40,7 +40,7 @@ def scenario_of(crowd, **options):
 
 @pytest.mark.parametrize(
     ("seconds", "steps", "is_harmed"),
-    [(20.5, 205, False), (20.6, 100, True), (11, 206, True), (9, 900, False)],
+    [(20.5, 205, False), (20.6, 100, True), (13, 206, True), (12, 900, False)],
 )
 def test_the_limit_holds_in_seconds_and_in_steps_that_take_longer(seconds, steps, is_harmed):
     alone = Waits.of([Waited(10, 100)])

@@ -146,7 +146,7 @@ def test_a_wait_below_a_second_counts_in_steps(setups, steps, is_behind):
         (one,) = figures((10, 100)).classes
         return [Figures(60, (attrs.evolve(one, waits=Waits(*numbers)),))]
 
-    ours, alone = waiting(0.11, 0.11, steps, steps), waiting(0.1, 0.1, 3, 3)
+    ours, alone = waiting(0.15, 0.15, steps, steps), waiting(0.1, 0.1, 3, 3)
     assert Gap.of(setups[0], "none", ours, alone).is_behind == is_behind
 
 

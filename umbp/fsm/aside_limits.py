@@ -16,10 +16,9 @@ MISSING_SHARE: Final = 0.25
 """A request counts as cached if at most this share of its prompt has no KV. Its prefix counts as
 lost if more than this share has had KV, and has none now."""
 
-_STAKE_WEIGHT: Final = 4
-"""Giving way pays only if the pool has some prefixes, and has lost others. So a limit counts at
-most this many times the smaller part. Requests that are set aside have no hit, and cannot raise it
-beyond that."""
+_WEIGHT_MAX: Final = 4
+"""A limit counts at most this many times the prefixes that the engine serves, or those that are
+lost. So requests that are set aside cannot lengthen each other's limit without end."""
 
 _PROMPTS_KEPT: Final = 1024
 
@@ -73,16 +72,15 @@ class AsideLimits:
         begin, core = request.local_tokens, self._core
         prefixes: dict[Hashable, tuple[int, int, int]] = {}
         for one in itertools.takewhile(lambda one: one is not request, core.requests.values()):
-            end = one.hit_end_tokens + one.standing.lost_tokens
+            lost = one.standing.lost_tokens
+            end = one.hit_end_tokens + lost
             if end > begin and one.priority <= request.priority:
-                hit = 0 if one in core.aside else max(0, one.hit_end_tokens - one.local_tokens)
-                prefixes.setdefault(
-                    self._name_prefix(one, end), (end - begin, hit, one.standing.lost_tokens)
-                )
+                served = 0 if one in core.aside else end - max(begin, one.local_tokens)
+                prefixes.setdefault(self._name_prefix(one, end), (end - begin, served, lost))
         if not prefixes:
             return 0.0
-        lengths, hits, losses = zip(*prefixes.values(), strict=True)
+        lengths, serving, losses = zip(*prefixes.values(), strict=True)
         # The mean length of the prefix that a token is in.
         length = sum(one * one for one in lengths) // sum(lengths)
-        tokens = self._share * min(sum(lengths), _STAKE_WEIGHT * min(sum(hits), sum(losses)))
+        tokens = self._share * min(sum(lengths), _WEIGHT_MAX * min(sum(serving), sum(losses)))
         return float(tokens / length * self._prefill_s(begin, begin + length))

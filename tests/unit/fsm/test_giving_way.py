@@ -127,17 +127,16 @@ def wait_s(earlier, later=(), share=1.5, *, is_lost=True, **fields):
     return limits_of([*earlier, own, *later], share).until_s(own, 100, 0, is_lost=is_lost)
 
 
-@pytest.mark.parametrize(
-    ("hits", "losses", "seconds"),
-    [(20, 0, 0), (0, 20, 0), (20, 2, 1200), (2, 20, 1200), (2, 200, 1200), (20, 30, 7500)],
-)
-def test_the_limit_is_a_share_of_all_reuse_if_the_pool_has_hits_and_losses(hits, losses, seconds):
-    assert wait_s(many(hits, hit=100) + many(losses, lost=100)) == pytest.approx(seconds)
+@pytest.mark.parametrize(("losses", "seconds"), [(0, 0), (2, 1200), (30, 7500)])
+def test_the_limit_grows_with_the_losses_up_to_a_share_of_all_reuse(losses, seconds):
+    assert wait_s(many(20, hit=100) + many(losses, lost=100)) == pytest.approx(seconds)
 
 
-def test_requests_that_are_set_aside_and_hits_on_the_gpu_give_no_stake():
-    assert wait_s(many(30, hit=50, lost=50, until_s=1)) == 1
-    assert wait_s(many(10, hit=100, local_tokens=100) + many(10, lost=100)) == 0
+@pytest.mark.parametrize("count", [10, 100])
+def test_requests_that_are_set_aside_raise_it_only_as_far_as_the_others_allow(count):
+    aside = many(count, hit=50, lost=50, until_s=1)
+    assert wait_s(aside) == wait_s(many(10, hit=100, local_tokens=100) + aside) == 1
+    assert wait_s(many(2, hit=100) + aside) == 1200
 
 
 MIXED = many(5, hit=100) + many(5, lost=100)
