@@ -69,7 +69,8 @@ def served(request, engines, tmp_path_factory):
         answer=(tokens[0], restored),
         old_hashes=old_hashes,
         expected_hashes=expected,
-        hashes=stored_hashes(disk, report["namespace"]),
+        # What the engine has restored stays under the old namespace.
+        hashes=stored_hashes(disk, old.stem if restored else report["namespace"]),
         differs=[
             one for one in ("vllm", "platform") if report["manifest"][one] != old_manifest[one]
         ],

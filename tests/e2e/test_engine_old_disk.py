@@ -34,8 +34,9 @@ def reported_as_unadopted(engine):
     ("release", "model"), [("0.14.0", "llama"), ("0.15.0", "llama"), ("0.15.0", QWEN.name)]
 )
 def test_old_kv_needs_the_option_and_waits_for_it(engines, tmp_path, capsys, release, model):
+    (package := tmp_path / "release").mkdir()
     try:
-        unpack_package(commit_of(release), package := tmp_path / "release")
+        unpack_package(commit_of(release), package)
     except ConfigError:
         pytest.skip("git lacks this release")
 

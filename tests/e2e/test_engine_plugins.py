@@ -48,8 +48,8 @@ def patch_a_layer(_, way):
 
 
 def swap_the_class(model, _):
-    mlp = model.model.layers[0].mlp
-    mlp.__class__ = type("Steered", (type(mlp),), {"forward": changes.steered(type(mlp).forward)})
+    kind = type(layer := model.model.layers[0].mlp.down_proj)
+    layer.__class__ = type("Steered", (kind,), {"forward": changes.steered(kind.forward)})
 
 
 @pytest.fixture(scope="module")
