@@ -3065,7 +3065,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "plugins: an engine with foreign code has an ordinary name",
-        "foreign.patches(parts) if models else {}",
+        "foreign.patches(parts) if parts else {}",
         "{}",
         (
             "tests/e2e/test_engine_plugins.py::test_a_plugin_shares_no_kv_with_an_ordinary_engine[after_the_load-hook]",
@@ -3081,9 +3081,45 @@ MUTANTS: Final = (
     ),
     Mutant(
         "old disks: KV that may be wrong is served",
-        "if doubts or not one.is_proven",
-        "if not one.is_proven",
+        "matches if is_adopted else ()",
+        "matches",
         ("tests/unit/connector/identity/test_stored.py",),
+    ),
+    Mutant(
+        "old disks: an ordinary engine adopts patched KV",
+        'if "patches" in manifest or _ranks_patches(manifest):',
+        "if True:",
+        ("tests/unit/connector/identity/test_stored.py",),
+    ),
+    Mutant(
+        "old disks: a reset of 0.15 does not end older KV",
+        "left &= source.epochs_to_serve(one, left).keys()",
+        "pass",
+        ("tests/unit/connector/identity/test_stored.py",),
+    ),
+    Mutant(
+        "plugins: a descriptor is no code",
+        'callable(value) or hasattr(type(value), "__get__")',
+        "callable(value)",
+        ("tests/unit/connector/identity/test_ways_to_patch.py",),
+    ),
+    Mutant(
+        "plugins: a function's globals say where it is from",
+        'if named and file == scope.get("__file__")',
+        "if named",
+        ("tests/unit/connector/identity/test_ways_to_patch.py",),
+    ),
+    Mutant(
+        "plugins: an installed package may replace a function",
+        'return is_new or (package(module) != "torch" and name in libraries.variables(module))',
+        "return True",
+        ("tests/unit/connector/identity/test_ways_to_patch.py",),
+    ),
+    Mutant(
+        "plugins: the manifest lacks them",
+        'own["plugins"] = plugins',
+        "pass",
+        ("tests/unit/connector/identity/test_identity.py",),
     ),
     Mutant(
         "old disks: a start erases the earlier releases",
