@@ -589,7 +589,6 @@ class World:
                     own.deadline_s < now_s,
                     own.standing.lost_tokens,
                     self._is_aside(one),
-                    own.standing.has_led,
                 ),
                 self.scene.lost
                 and (

@@ -124,8 +124,6 @@ def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, w
     keeps_turn = request.keeps_turn and wait is not _LORA_SLOT
     skips = (gives_way or looks_ahead) and not keeps_turn and facts.skipped < SKIPS_MAX
     may_pass = skips and gives_way
-    if wait is _LOST_PREFIX and may_pass and not facts.is_behind_aside:
-        request.standing = request.standing._replace(has_led=True)
     # Behind a parked request, the engine has others that it must start to free their reserve.
     stops = not (skips or request.is_parked or facts.is_idle)
     request.is_parked = False

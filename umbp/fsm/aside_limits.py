@@ -16,9 +16,12 @@ MISSING_SHARE: Final = 0.25
 """A request counts as cached if at most this share of its prompt has no KV. Its prefix counts as
 lost if more than this share has had KV, and has none now."""
 
-_WEIGHT_MAX: Final = 4
-"""A limit counts at most this many times the prefixes that the engine serves, or those that are
-lost. So requests that are set aside cannot lengthen each other's limit without end."""
+_LOST_WEIGHT: Final = 4
+"""A limit counts at most this many times the lost prefixes. A few come from long pauses."""
+
+_SERVED_WEIGHT: Final = 8
+"""It counts at most this many times the prefixes that the engine serves, so requests that are set
+aside cannot go on lengthening each other's limit."""
 
 _PROMPTS_KEPT: Final = 1024
 
@@ -82,5 +85,5 @@ class AsideLimits:
         lengths, serving, losses = zip(*prefixes.values(), strict=True)
         # The mean length of the prefix that a token is in.
         length = sum(one * one for one in lengths) // sum(lengths)
-        tokens = self._share * min(sum(lengths), _WEIGHT_MAX * min(sum(serving), sum(losses)))
-        return float(tokens / length * self._prefill_s(begin, begin + length))
+        tokens = min(sum(lengths), _LOST_WEIGHT * sum(losses), _SERVED_WEIGHT * sum(serving))
+        return float(self._share * tokens / length * self._prefill_s(begin, begin + length))

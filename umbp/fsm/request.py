@@ -123,7 +123,6 @@ class Standing(NamedTuple):
 
     lost_tokens: int = 0  # Tokens after its hit that have had KV, if they are many.
     until_s: float = -math.inf  # Its deadline for giving way, until its turn has come.
-    has_led: bool = False  # It has been the first to give way in a step.
     saved_s: float = 0.0  # The prefill that its hit saves, while it may pass others.
 
 

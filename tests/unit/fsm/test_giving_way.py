@@ -132,11 +132,11 @@ def test_the_limit_grows_with_the_losses_up_to_a_share_of_all_reuse(losses, seco
     assert wait_s(many(20, hit=100) + many(losses, lost=100)) == pytest.approx(seconds)
 
 
-@pytest.mark.parametrize("count", [10, 100])
+@pytest.mark.parametrize("count", [20, 100])
 def test_requests_that_are_set_aside_raise_it_only_as_far_as_the_others_allow(count):
     aside = many(count, hit=50, lost=50, until_s=1)
     assert wait_s(aside) == wait_s(many(10, hit=100, local_tokens=100) + aside) == 1
-    assert wait_s(many(2, hit=100) + aside) == 1200
+    assert wait_s(many(2, hit=100) + aside) == 2400
 
 
 MIXED = many(5, hit=100) + many(5, lost=100)
