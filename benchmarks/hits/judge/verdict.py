@@ -31,6 +31,10 @@ _NOTICED_S: Final = 1.0
 _ROW: Final = "  {:<20}{:>10}{:>7}{:>7}{:>9}{:>10}{:>9}{:>9}{:>9}{:>9}"
 
 
+def _as_waits(numbers: Sequence[float]) -> Waits:
+    return Waits(*numbers)
+
+
 @attrs.frozen
 class ClassFigures:
     """What a class of clients has seen after the warm-up.
@@ -50,7 +54,7 @@ class ClassFigures:
     prefill_tokens: int
     ttft_p50_s: float
     ttft_p90_s: float
-    waits: Waits = attrs.field(default=(0, 0, 0, 0), converter=Waits._make)
+    waits: Waits = attrs.field(default=(0, 0, 0, 0), converter=_as_waits)
 
 
 @attrs.frozen

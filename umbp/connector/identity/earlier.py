@@ -7,6 +7,8 @@ Any of them may have stored the KV of a plugin or a program under an ordinary en
 from collections.abc import Mapping
 from typing import Any, Final
 
+from umbp.connector.vllm_compat.release import version_in
+
 FIXES: Final = 2
 """The manifest's field ``fixes``. A higher number makes all stored KV a miss, in every backend."""
 
@@ -27,6 +29,8 @@ def is_earlier(manifest: Mapping[str, Any]) -> bool:
 def as_of_0_14(manifest: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the manifest that umbp 0.14 gave an equal engine."""
     found = {name: one for name, one in manifest.items() if name not in _NEW}
+    if "vllm" in found:
+        found["vllm"] = version_in(found["vllm"])
     if isinstance(ranks := manifest.get("other_ranks"), dict):
         found["other_ranks"] = {at: one for at, one in ranks.items() if _field(at) not in _NEW}
     return found

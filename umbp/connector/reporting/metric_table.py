@@ -284,7 +284,7 @@ METRICS: Final = (
     _counter(
         "requests_set_aside_total",
         "requests_set_aside",
-        "Requests that later ones were allowed to pass, because their prefix was evicted.",
+        "Requests with an evicted prefix, or behind one, that have let cached conversations pass.",
     ),
     _counter("preemptions_total", "preemptions", "Preempted requests."),
     _counter(

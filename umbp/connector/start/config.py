@@ -88,10 +88,10 @@ class ConnectorOptions:
     )
     lost_prefix_wait_percent: int = option(
         150,
-        help="Under overload, a request whose prefix was evicted lets later requests pass, so that "
-        "these keep their hits. The default lets it wait about as long as it would without a pool. "
-        "Set 0 to keep vLLM's order for clients with short timeouts. Set 300 for batch work, which "
-        "raises the throughput and doubles the longest wait.",
+        help="Under overload, a request whose prefix was evicted lets cached conversations pass, "
+        "so that these keep their hits. The default lets it wait about as long as it would without "
+        "a pool. Set 0 to keep vLLM's order for clients with short timeouts. Set 300 for batch "
+        "work, which raises the throughput and doubles the longest wait.",
         unit="%",
         minimum=0,
     )

@@ -162,6 +162,13 @@ def test_after_an_upgrade_the_start_line_names_only_the_version(configs):
     assert ("vllm" in line, "max_model_len" in line) == (False, True)
 
 
+def test_an_untagged_build_adopts_the_kv_of_its_own_version(configs):
+    old, other = (OURS | {"vllm": f"0.1.dev12+g{commit}"} for commit in ("abc", "def"))
+    disk, ours = Disk({digest(one): one for one in (old, other)}), f"{old['vllm']} (code 1234)"
+    assert disk.start(OURS | {"vllm": ours}, configs)[0] == ()
+    assert disk.start(OURS | {"vllm": ours}, configs, adopt=True)[0] == (digest(old),)
+
+
 def with_key(described, key):
     return described | {"settings": described["settings"] | {"additional_config": {"key": key}}}
 
