@@ -199,6 +199,7 @@ SETTINGS: Final = (
         "It enters the namespace, and tells vLLM how to allocate KV memory on ROCm.",
         only_in="identity start/config.py",
     ),
+    Undrawn("VLLM_PLUGINS", "It only enters the namespace.", only_in="identity"),
     Undrawn(
         "enable_mm_embeds",
         "It concerns vLLM's frontend, which the simulator lacks.",

@@ -54,7 +54,7 @@ class ClassFigures:
     prefill_tokens: int
     ttft_p50_s: float
     ttft_p90_s: float
-    waits: Waits = attrs.field(default=(0, 0, 0, 0), converter=_as_waits)
+    waits: Waits = attrs.field(default=Waits.of(()), converter=_as_waits)
 
 
 @attrs.frozen
