@@ -17,6 +17,7 @@ NO_PATCHES = {
     "backends/mori/": "argtypes restype environ cache_remote_fetches distributed dram_page_size "
     "enabled local_first node_id numa_nodes page_size ranged_locality_prefetch "
     "ranged_scratch_size standalone_process",
+    "demo/chat_model.py": "HF_HUB_ETAG_TIMEOUT HF_HUB_DOWNLOAD_TIMEOUT",
     "stored/inventory.py": "width",
     "check/report.py": "width",
     "sizing/records.py": "preferred",
