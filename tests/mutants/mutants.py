@@ -188,6 +188,12 @@ MUTANTS: Final = (
         (LOST,),
     ),
     Mutant(
+        "lost prefix: its own prefill uses up what hits have saved",
+        "core.savings.pause(core.now_s)",
+        "pass",
+        ("tests/unit/fsm/test_giving_way.py",),
+    ),
+    Mutant(
         "lost prefix: a retry begins a new wait",
         "if (name, tokens) in self._known_s:",
         "if False:",

@@ -612,7 +612,9 @@ class World:
             *map(frozenset, (self.near.flags, self.past, self.held, queue.slots.closed)),
             *(queue._has_slow_load, queue._is_idle, core.stores_keep_up),
             queue._has_slow_load and queue._searched_s < now_s,
-            (way._was_in_vain, way._free_blocks, core.paid_until_s > now_s) if core.aside else None,
+            (way._was_in_vain, way._free_blocks, core.savings.are_left(now_s))
+            if core.aside
+            else None,
         )
 
 

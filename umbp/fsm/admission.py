@@ -21,6 +21,7 @@ from umbp.fsm.request import (
     Standing,
     Wait,
 )
+from umbp.fsm.savings import Savings
 from umbp.fsm.waits import SKIPS_MAX, WAITS, is_coming, wait_of
 
 if TYPE_CHECKING:
@@ -87,11 +88,14 @@ def _follow_aside(core: "Core", request: RequestContext, wait: Wait | None) -> N
         if request in core.aside:
             tokens = request.hit_end_tokens + request.standing.lost_tokens
             core.emit(NotePhase(request, _WAITING, tokens))
+            core.savings.pause(core.now_s)
         _end_aside(core, request)
-    elif wait is _LOST_PREFIX and request not in core.aside:
-        core.aside.add(request)
-        core.counters.requests_set_aside += 1
-        core.emit(NotePhase(request, Phase.SET_ASIDE))
+    elif wait is _LOST_PREFIX:
+        core.savings.spend(core.now_s)
+        if request not in core.aside:
+            core.aside.add(request)
+            core.counters.requests_set_aside += 1
+            core.emit(NotePhase(request, Phase.SET_ASIDE))
     if request in core.aside:
         request.answered_s = -math.inf  # Its hit has no hold, so it needs a new lookup.
 
@@ -100,7 +104,7 @@ def _end_aside(core: "Core", request: RequestContext) -> None:
     core.aside.discard(request)
     request.standing = Standing(request.standing.lost_tokens)
     if not core.aside:
-        core.paid_until_s = -math.inf
+        core.savings = Savings()
 
 
 def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, wait: Wait) -> None:
@@ -156,7 +160,7 @@ def _pin_of(event: events.ObjectsPinned, *, in_step: bool) -> ObjectPin | None:
 def grant_blocks(core: "Core", request: RequestContext, _: object = None) -> None:
     """Takes a request that has got blocks out of the queue."""
     if saved_s := request.standing.saved_s:
-        core.paid_until_s = max(core.paid_until_s, core.now_s) + saved_s
+        core.savings.add(saved_s, core.now_s)
     leave_queue(core, request)
     core.emit(NotePhase(request, _ADMITTED))
 

@@ -22,6 +22,7 @@ from umbp.fsm.limits import CoreLimits
 from umbp.fsm.quarantine import Quarantine
 from umbp.fsm.queue_pass import QueuePass
 from umbp.fsm.request import RequestContext, RequestState
+from umbp.fsm.savings import Savings
 from umbp.fsm.steps import Steps
 from umbp.fsm.store_queue import StoreQueue
 from umbp.fsm.store_rules import StoreRules
@@ -97,7 +98,7 @@ class Core(StoreRules):
         reserved_blocks: The free blocks that these requests need to start.
         other_loads: The same for each request that is parked for another connector's load.
         aside: The requests that have given way to later ones, and still wait for their turn.
-        paid_until_s: The hits that have passed them have saved the time until then.
+        savings: The time that hits have saved, and for which they may still pass these.
         asked_blocks: Blocks that the open lookups ask about.
         store_waits: Steps that have waited for deferred stores since the last one ended.
         postponed: Stores that wait for room below the limits, the oldest first.
@@ -121,7 +122,7 @@ class Core(StoreRules):
         self.reserved_blocks = 0
         self.other_loads: dict[RequestContext, int] = {}
         self.aside: set[RequestContext] = set()
-        self.paid_until_s = -math.inf
+        self.savings = Savings()
         self.asked_blocks: int = 0
         self.store_waits: int = 0
         self.postponed: deque[PostponedStore] = deque()

@@ -155,7 +155,7 @@ def _gives_way(
         return False
     if facts.is_behind_aside or not request.standing.lost_tokens:
         return facts.is_behind_aside
-    is_paid = request not in core.aside or facts.asked_s < core.paid_until_s
+    is_paid = request not in core.aside or core.savings.are_left(facts.asked_s)
     return any(
         request.generation < one.generation <= facts.left_generation
         and one.priority == request.priority

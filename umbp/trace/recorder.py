@@ -167,7 +167,8 @@ class ObservedCore(Core):
     def _asked_about(self, event: Event) -> tuple[Any, ...] | None:
         """Returns all that ``AdmissionAsked`` can change, or None for any other event."""
         if isinstance(event, AdmissionAsked) and event.request_id in self.requests:
-            return self.store_waits, attrs.astuple(self.requests[event.request_id], recurse=False)
+            request = attrs.astuple(self.requests[event.request_id], recurse=False)
+            return self.store_waits, attrs.astuple(self.savings), request
         return None
 
     def tick(self, now_s: float) -> list[Command]:

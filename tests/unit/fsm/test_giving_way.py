@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Who gives way, and until when. A token's prefill takes one second."""
 
-import math
-
 import pytest
 
 from umbp.fsm import (
@@ -38,9 +36,9 @@ class Queue:
         self.core.step(LookupAsked(name, None, 0, 64, 64), 0)
         self.core.step(LookupAnswered(name, self.core.requests[name].question_id, hit_tokens), 0)
 
-    def gives_way(self, now_s=0, **facts):
+    def gives_way(self, now_s=0, name="lost", **facts):
         facts = {"asked_s": now_s, "left_generation": 1000} | facts
-        verdict = self.core.step(AdmissionAsked("lost", 0, 10, **facts), now_s)[-1]
+        verdict = self.core.step(AdmissionAsked(name, 0, 10, **facts), now_s)[-1]
         return isinstance(verdict, Delay) and verdict.wait is Wait.LOST_PREFIX
 
     def reach(self, name, saved_s, *, starts_s=None):
@@ -98,12 +96,24 @@ def test_a_hit_from_the_pool_that_lacks_room_keeps_its_turn(saved_s):
     assert queue.gives_way(50) == bool(saved_s)
 
 
+def test_the_prefill_of_one_lost_prefix_leaves_the_savings_to_the_next():
+    queue = Queue("next", "first", "other")
+    queue.look_up("next", 0)
+    queue.core.step(PrefixMissed("next", 64, 900), 0)
+    assert queue.gives_way()
+    assert queue.gives_way(name="next", is_behind_aside=True)
+    queue.reach("first", 10, starts_s=95)
+    assert not queue.gives_way(100)
+    assert [queue.gives_way(now_s, "next") for now_s in (500, 504, 505)] == [True, True, False]
+
+
 def test_nothing_is_left_when_the_last_request_has_had_its_turn():
     queue = Queue("first", "other")
     assert queue.gives_way()
     queue.reach("first", 500, starts_s=0)
     assert not queue.gives_way(100)
-    assert (queue.core.aside, queue.core.paid_until_s) == (set(), -math.inf)
+    assert not queue.core.aside
+    assert not queue.core.savings.are_left(100)
 
 
 def request(name, hit=0, lost=0, until_s=0, **fields):
