@@ -149,7 +149,7 @@ def _wait_section() -> Iterator[str]:
     yield (
         "**No class of requests waits over twice as long as with vLLM alone,** plus a few steps, "
         "under the default options. [The judge and the soak](proof.md#classes-of-requests) test "
-        "that for all waits together.\n"
+        "that for all waits together. [Two cases](open-problems.md#design) break it.\n"
     )
     yield (
         "**No later request gets blocks before one that has waited for room** (`room`, `reserved` "
