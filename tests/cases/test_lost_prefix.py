@@ -1,7 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """A request whose prefix is lost gives way to cached conversations, on vLLM's scheduler."""
 
+import contextlib
 import random
+from unittest import mock
 
 import pytest
 from scheduler_rig import BLOCK_TOKENS, STEPS_MAX
@@ -58,6 +60,15 @@ def leave_waiting(rig):
     slots, scheduler.max_num_active_reqs = scheduler.max_num_active_reqs, len(scheduler.running)
     rig.step()
     scheduler.max_num_active_reqs = slots
+
+
+@contextlib.contextmanager
+def unready(rig, *names):
+    """vLLM passes over these requests without asking umbp, as if their grammars were not ready."""
+    names, handle = set(names), rig.scheduler._handle_blocked_waiting_request
+    with mock.patch.object(rig.scheduler, "_handle_blocked_waiting_request") as patched:
+        patched.side_effect = lambda one: one.request_id not in names and handle(one)
+        yield names
 
 
 def steps(rig, count):
@@ -136,16 +147,11 @@ def test_a_stream_without_hits_from_the_pool_delays_it_by_one_step(make_rig, sys
 @pytest.mark.usefixtures("overloaded")
 def test_it_starts_if_the_engine_cannot_get_to_the_cached_request(make_rig):
     rig = busy(make_rig)
-    queue(rig, LOST[0], WARM[0], WARM[1])
-    rig.scheduler.max_num_active_reqs, slots = 2, rig.scheduler.max_num_active_reqs
-    rig.step()
-    # vLLM passes over a request with a grammar that is not ready, and does not ask umbp.
-    blocked, handle = rig.requests[WARM[1]], rig.scheduler._handle_blocked_waiting_request
-    rig.scheduler._handle_blocked_waiting_request = lambda one: one is not blocked and handle(one)
-    rig.scheduler.max_num_active_reqs = slots
-    steps(rig, 5)
+    queue(rig, LOST[0], *WARM[:2])
+    with unready(rig, WARM[1]):
+        steps(rig, 5)
+    assert rig.side.counters()["requests_set_aside"] == 1
     assert rig.requests[LOST[0]].num_computed_tokens
-    del rig.scheduler._handle_blocked_waiting_request
     rig.run()
 
 
@@ -218,17 +224,23 @@ def test_a_request_that_is_set_aside_has_no_hold(make_rig):
 
 
 @pytest.mark.usefixtures("overloaded")
-def test_a_shared_beginning_is_not_searched_again_in_each_step(make_rig, monkeypatch):
-    monkeypatch.setattr(aside_pass, "SEARCHED_BLOCKS", 1)
+@pytest.mark.parametrize(("blocks", "passes"), [(1, [True, False, False]), (3, [True] * 3)])
+def test_a_shared_beginning_is_not_searched_again_in_each_step(
+    make_rig, monkeypatch, blocks, passes
+):
+    monkeypatch.setattr(aside_pass, "SEARCHED_BLOCKS", blocks)
     system = text("running")[: 3 * BLOCK_TOKENS]
-    rig = busy(make_rig, system, requests=2)
+    rig, delays = busy(make_rig, system), []
+    note = rig.side.core.queue.note
+    rig.side.core.queue.note = lambda delay: (delays.append(delay), note(delay))
     rig.add("lost", system + text(LOST[0]))
-    queue(rig, *WARM, outputs=1)
-    reached = []
-    for _ in range(6):
-        rig.step()
-        reached.append(len(rig.side.delayed) > 1)
-    assert reached == 2 * [True, False, False]
+    queue(rig, *WARM[:4], outputs=20)
+    with unready(rig, *WARM[:4]) as names:
+        for name in WARM[:3]:
+            names.remove(name)
+            rig.step()
+    found = [one.may_pass for one in delays if one.wait is Wait.LOST_PREFIX]
+    assert found[:3] == passes
     rig.run()
 
 
