@@ -32,8 +32,9 @@ def setups():
 
 def figures(*classes, seconds=60, new=50, work_s=1):
     """Each class is its turns, and its prefill of 1,000 prompt tokens."""
+    times = 1, 2, Waits.of(())
     made = (
-        ClassFigures(turns, 0, turns * work_s, 1000 * bool(turns), new * bool(turns), part, 1, 2)
+        ClassFigures(turns, 0, turns * work_s, 1000 * bool(turns), new * bool(turns), part, *times)
         for turns, part in classes
     )
     return Figures(seconds, tuple(made))

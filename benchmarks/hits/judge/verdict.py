@@ -54,7 +54,7 @@ class ClassFigures:
     prefill_tokens: int
     ttft_p50_s: float
     ttft_p90_s: float
-    waits: Waits = attrs.field(default=Waits.of(()), converter=_as_waits)
+    waits: Waits = attrs.field(converter=_as_waits)
 
 
 @attrs.frozen
@@ -193,7 +193,7 @@ def rows(outcomes: Mapping[str, Outcome]) -> Iterator[str]:
         for at, one in enumerate(figures.classes):
             share = f"{one.prefill_tokens / one.prompt_tokens:.1%}" if one.prompt_tokens else ""
             numbers = one.ttft_p50_s, one.ttft_p90_s, one.waits.longest_s, one.waits.mean_steps
-            waits = (f"{number:.2f}" if number else "" for number in numbers)
+            waits = (f"{number:.2f}" for number in numbers)
             yield _ROW.format(
                 *(("", "") if at else head), at, one.turns, one.gave_up, share, *waits
             )
