@@ -230,15 +230,15 @@ def test_a_shared_beginning_is_not_searched_again_in_each_step(
 ):
     monkeypatch.setattr(aside_pass, "SEARCHED_BLOCKS", blocks)
     system = text("running")[: 3 * BLOCK_TOKENS]
-    rig, delays = busy(make_rig, system), []
-    note = rig.side.core.queue.note
-    rig.side.core.queue.note = lambda delay: (delays.append(delay), note(delay))
+    rig = busy(make_rig, system)
+    rig.side.core.queue.note = note = mock.Mock(wraps=rig.side.core.queue.note)
     rig.add("lost", system + text(LOST[0]))
     queue(rig, *WARM[:4], outputs=20)
     with unready(rig, *WARM[:4]) as names:
         for name in WARM[:3]:
             names.remove(name)
             rig.step()
+    delays = (call.args[0] for call in note.call_args_list)
     found = [one.may_pass for one in delays if one.wait is Wait.LOST_PREFIX]
     assert found[:3] == passes
     rig.run()
