@@ -38,7 +38,6 @@ from umbp.utils.shell import shell_word
 logger = logging.getLogger(__name__)
 
 _NAME: Final = "umbp-uid"
-_ELSEWHERE: Final = "set option disk_path to another directory"
 
 FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 """The errors of a volume without free space."""
@@ -216,8 +215,7 @@ def open_folder(disk_path: str | Path) -> DiskFolder:
         # Not its parents: if they are missing, the volume is probably not mounted.
         folder.path.parent.mkdir(0o700, exist_ok=True)
         folder.path.mkdir(0o700, exist_ok=True)
-        _require_ours(folder.path)
-        _make_private(folder.path)
+        require_private(folder.path)
         if folder.format < FORMAT:
             with unless_full():
                 replace_file(folder.path / "format", f"{FORMAT}\n")
@@ -248,21 +246,27 @@ def _try_private_folder(directory: Path) -> None:
         _make_private(Path(name))
 
 
-def _require_ours(path: Path) -> None:
-    found = path.lstat()
+def require_private(path: Path, option: str = "disk_path") -> None:
+    """Makes this user's folder private again. Raises a ``ConfigError`` that names ``option``."""
+    _require_ours(path, option)
+    _make_private(path, option)
+
+
+def _require_ours(path: Path, option: str = "disk_path") -> None:
+    found, elsewhere = path.lstat(), f"set option {option} to another directory"
     if not stat.S_ISDIR(found.st_mode):
-        raise ConfigError(f"{path} is not a directory; {_ELSEWHERE}")
+        raise ConfigError(f"{path} is not a directory; {elsewhere}")
     if found.st_uid != os.geteuid():
         # A network file system may give our files another owner, as NFS does for root.
         with tempfile.TemporaryFile(dir=path.parent) as file:
             if os.fstat(file.fileno()).st_uid != found.st_uid:
                 raise ConfigError(
-                    f"{path} belongs to user {found.st_uid}; {_ELSEWHERE}, or, if a copy or a "
+                    f"{path} belongs to user {found.st_uid}; {elsewhere}, or, if a copy or a "
                     f"restore has changed the owner of this KV, give it back to user {os.geteuid()}"
                 )
 
 
-def _make_private(path: Path) -> None:
+def _make_private(path: Path, option: str = "disk_path") -> None:
     # With fsGroup, Kubernetes opens every folder of a volume to the group at each mount.
     if path.stat().st_mode & 0o077:
         with contextlib.suppress(PermissionError):
@@ -270,7 +274,7 @@ def _make_private(path: Path) -> None:
     if (mode := stat.S_IMODE(path.stat().st_mode)) & 0o077:
         raise ConfigError(
             f"its volume gives folders the mode {mode:04o}, so others could read the KV; set "
-            "option disk_path to another volume, or to a mount of its own with the mode 0700"
+            f"option {option} to another volume, or to a mount of its own with the mode 0700"
         )
 
 

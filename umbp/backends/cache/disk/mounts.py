@@ -60,13 +60,22 @@ def missing_mount(disk_path: str | Path, record_path: Path | None = None) -> str
         if (last := _read(record_path)) and last.inode != _inode(own_folder(path)):
             expected.setdefault(Path(last.mount_point), f"delete {record_path}")
         for point, cure in expected.items():
-            is_above = point != point.parent and path.is_relative_to(point)
-            if is_above and not (_mount_point(path) or point).is_relative_to(point):
+            if _is_bare(point, path):
                 return (
                     f"option disk_path is {str(disk_path)!r}, but no volume is mounted at {point}; "
                     f"mount it, or {cure} if it never comes back"
                 )
     return ""
+
+
+def unmounted_point(path: Path) -> Path | None:
+    """Returns the point above a path at which ``/etc/fstab`` has a volume that is not mounted."""
+    return next((one for one in _listed_points() if _is_bare(one, path.resolve())), None)
+
+
+def _is_bare(point: Path, path: Path) -> bool:
+    is_above = point != point.parent and path.is_relative_to(point)
+    return is_above and not (_mount_point(path) or point).is_relative_to(point)
 
 
 def require_mounted(disk_path: str | Path, record_path: Path | None = None) -> None:
