@@ -13,6 +13,7 @@ RUN := $(PYTHON) tools/run.py
 ON_MORI := $(strip $(foreach name,embedded standalone distributed,$(findstring $(name),$(ARGS))))
 RUN_MAIN := $(RUN) --profile $(if $(ON_MORI),best,newest)
 ON_CPU := $(filter --cpu,$(ARGS))
+S3_SERVER := tools/setup_conda.sh seaweedfs weed
 
 .DEFAULT_GOAL := help
 .PHONY: help setup quick test test-all next prove soak faults gpu demo bench check lint \
@@ -34,6 +35,7 @@ test:  ## in five minutes: one environment, ruff, and the tests of plain pytest 
 quick: test  ## another name for it
 
 test-all: check  ## check, and run all tests with each supported release of vLLM (ARGS="..." for pytest)
+	@$(S3_SERVER)
 	$(PYTHON) tools/run_tests.py $(ARGS)
 
 next: setup  ## judge another release of vLLM (VERSION=0.35.0; default: the newest) or MORI (MORI=1.2.5)
@@ -53,6 +55,7 @@ soak: setup  ## new random scenarios in the simulator, or with ARGS="--engines" 
 	@$(RUN) --profile $(ENVIRONMENT) -- python tests/soak $(ARGS)
 
 faults: setup  ## break servers, networks and hosts while engines answer (ARGS="--only ...")
+	@$(S3_SERVER)
 	@$(RUN) --profile mori -- python tests/faults/run_faults.py $(ARGS)
 
 gpu:  ## with the Python that has vLLM: test and measure on a GPU (ARGS="--minutes 10", or "--cpu")

@@ -34,7 +34,7 @@ jobs:
           python-version: |
             3.10
             3.14
-      - uses: mamba-org/setup-micromamba@v2  # For actionlint.
+      - uses: mamba-org/setup-micromamba@v2  # For actionlint and SeaweedFS.
       - name: Make room for the environments
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       # Tests between hosts make network namespaces, which only root may do.
@@ -61,6 +61,7 @@ jobs:
           python-version: |
             3.10
             3.14
+      - uses: mamba-org/setup-micromamba@v2  # For SeaweedFS.
       - name: Make room for the environments and all releases of vLLM
         run: >-
           sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup

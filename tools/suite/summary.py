@@ -19,9 +19,10 @@ NEEDS_MORE = (
     "tests/distributed/test_nodes_on_hosts.py",
     "tests/e2e/test_engine_hosts.py",
     "tests/tools/test_run_tests.py::test_the_workflow",
+    "tests/unit/backends/cache/store/test_bucket.py",
     "tests/unit/sizing/test_span_files.py",
 )
-"""Tests that need a GPU, Prometheus, Kubernetes, systemd, jq, actionlint or root."""
+"""Tests that need a GPU, Prometheus, Kubernetes, systemd, jq, actionlint, SeaweedFS or root."""
 NO_SET_UP_HELPS = (
     "the old engine had another platform",
     "the build for this CPU lacks",
