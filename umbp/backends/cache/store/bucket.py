@@ -55,6 +55,10 @@ def client_settings(*, takes_role: bool) -> dict[str, Any]:
             f"an S3 store needs credentials; set {' and '.join(_KEYS)}, or end its URL with "
             "?credentials=instance to use the role of the cloud's instance"
         )
+    # obstore would panic in each request. A secret from a file often ends with a line break.
+    for name in (*_KEYS, "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION"):
+        if not re.fullmatch(r"[ -~]*", has(name, "")):
+            raise ConfigError(f"{name} has a line break or another unusable character; remove it")
     # Each block has a checksum of its own, and SHA-256 would double a write's CPU time.
     settings: dict[str, Any] = {"unsigned_payload": True}
     if all(map(has, _KEYS)):
@@ -127,8 +131,14 @@ class Bucket(Objects):
             client.put(path, data, use_multipart=False)
 
     def copy(self, source: str, target: str) -> None:
-        with _plain_errors():
-            self._writes.copy(source, target)
+        try:
+            with _plain_errors():
+                self._writes.copy(source, target)
+        except OSError as error:
+            if "InvalidArgument" in str(error):  # SeaweedFS says this of a missing source.
+                with _plain_errors():
+                    self._small.get(source)
+            raise
 
     def delete(self, paths: Sequence[str]) -> None:
         for first in range(0, len(paths), _PAGE):
