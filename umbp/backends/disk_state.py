@@ -19,6 +19,7 @@ class DiskState(enum.Enum):
     OK = "ok"
     SLOW = "slow"
     BUDGET_SPENT = "budget_spent"
+    TOO_SLOW = "too_slow"
     OPENING = "opening"
     HELD = "held"
     FULL = "full"

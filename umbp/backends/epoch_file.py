@@ -98,6 +98,14 @@ class EpochTable(NamedTuple):
         name, epoch = namespace.hex(), _new_epoch()
         return EpochTable(epoch, self.epochs | {name: epoch, name + _WHOLE: self._epoch(name)})
 
+    def with_epoch(
+        self, namespace: bytes, epoch: int, *, ends_others: bool = False
+    ) -> "EpochTable":
+        """Returns a table in which a namespace has this epoch, and perhaps a new common one."""
+        others = {_OTHERS: _new_epoch()} if ends_others else {}
+        epochs = self.epochs | others | {namespace.hex(): epoch}
+        return self if epochs == self.epochs else EpochTable(_new_epoch(), epochs)
+
     def after_reset_of_each(self) -> "EpochTable":
         """Returns a table in which every namespace has had a reset.
 

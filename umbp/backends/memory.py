@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The ``memory`` backend keeps objects in host memory, and also on disk if ``disk_path`` is set.
+"""The ``memory`` backend keeps objects in host memory, and also on a disk or in a store.
 
 It needs only PyTorch, so it runs wherever vLLM runs. It is also the reference implementation of the
 contract in ``umbp.backends.base``.
@@ -35,9 +35,13 @@ from umbp.backends.cache.policies.base import PolicyFactory
 from umbp.backends.cache.policies.lru import LruPolicy
 from umbp.backends.cache.policies.priority import PriorityPolicy
 from umbp.backends.cache.server import CacheServer
+from umbp.backends.cache.store.epoch_poller import StoreEpoch
+from umbp.backends.cache.store.labels import save_label
+from umbp.backends.cache.store.tier import StoreShare, StoreTier
+from umbp.backends.cache.store.url import StoreUrl
 from umbp.backends.cache.tiered import TieredManager
 from umbp.backends.history import History
-from umbp.backends.host import disk, huge_pages, limits
+from umbp.backends.host import disk, huge_pages, limits, store
 from umbp.backends.host.amd_driver import Registrations
 from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
 from umbp.backends.host.options import PoolOptions
@@ -72,9 +76,12 @@ class MemoryOptions(PoolOptions):
     disk_path: str = disk.path_option()
     disk_capacity_bytes: int | None = disk.capacity_option()
     disk_write_bytes_per_s: int | None = disk.write_rate_option()
+    store_url: str = store.url_option()
+    store_capacity_bytes: int | None = store.capacity_option()
 
     def __attrs_post_init__(self) -> None:
         super().__attrs_post_init__()
+        store.require_valid(self.store_url, self.store_capacity_bytes, self.disk_path)
         disk.require_both(self.disk_path, self.disk_capacity_bytes)
 
     @property
@@ -243,8 +250,36 @@ class DiskPool(MemoryPool):
         super().register(memory)
 
 
+class StorePool(MemoryPool):
+    """A ``MemoryPool`` with a store as its lower tier."""
+
+    def __init__(self, options: MemoryOptions, site: WorkerSite) -> None:
+        url, pool = StoreUrl.parse(options.store_url), site.pool
+        capacity_bytes = options.store_capacity_bytes or 0
+        self._share = StoreShare(
+            str(url), url.open(), capacity_bytes, pool.ranks[0], float(pool.share)
+        )
+        self._tier: StoreTier | None = None
+        super().__init__(options, site, self._open_tier)
+
+    def _open_tier(self, host: LocalManager, memory: memoryview) -> StoreTier:
+        self._tier = StoreTier(self._share, host, memory)
+        return self._tier
+
+    def begin_shutdown(self) -> None:
+        """See ``WritesBehind``."""
+        if self._tier is not None:
+            self._tier.begin_shutdown()
+
+    def register(self, memory: KVMemory) -> None:
+        store.require_room(self._share.capacity_bytes, [one.object_bytes for one in memory.layouts])
+        super().register(memory)
+        if self._tier is not None:
+            self._tier.serve(memory.namespace)
+
+
 class MemoryBackend(Backend):
-    """Opens a ``MemoryPool``, or a ``DiskPool`` if ``disk_path`` is set."""
+    """Opens a ``MemoryPool``, a ``DiskPool`` or a ``StorePool``."""
 
     api = BACKEND_API
     options_type = MemoryOptions
@@ -260,11 +295,14 @@ class MemoryBackend(Backend):
 
     @classmethod
     def check_host(cls, options: MemoryOptions, site: HostSite) -> None:
-        if options.disk_path and not site.load_async:
+        if cls.has_disk(options) and not site.load_async:
+            name, what = ("store_url", "store") if options.store_url else ("disk_path", "disk")
             raise ConfigError(
-                "option load_async is false and disk_path is set: a step would wait for the disk; "
+                f"option load_async is false and {name} is set: a step would wait for the {what}; "
                 "remove load_async"
             )
+        if options.store_url:
+            StoreUrl.parse(options.store_url).check()
         disk.require_plausible(options.disk_capacity_bytes, site.rank_count)
         options.check_host(site)
         if options.use_hugepages is not False and site.has_workers:
@@ -287,7 +325,8 @@ class MemoryBackend(Backend):
 
     @classmethod
     def restorable_bytes(cls, options: MemoryOptions, rank_count: int) -> int:
-        return max(options.share_bytes(rank_count) * rank_count, options.disk_capacity_bytes or 0)
+        below = options.disk_capacity_bytes or options.store_capacity_bytes or 0
+        return max(options.share_bytes(rank_count) * rank_count, below)
 
     @classmethod
     def open_history(cls, options: MemoryOptions, namespace: bytes) -> History:
@@ -296,11 +335,11 @@ class MemoryBackend(Backend):
 
     @classmethod
     def has_disk(cls, options: MemoryOptions) -> bool:
-        return bool(options.disk_path)
+        return bool(options.disk_path or options.store_url)
 
     @classmethod
     def is_lasting(cls, options: MemoryOptions) -> bool:
-        return bool(options.disk_path)
+        return cls.has_disk(options)
 
     @classmethod
     def open_epoch(cls, options: MemoryOptions) -> SharedEpoch | None:
@@ -308,6 +347,12 @@ class MemoryBackend(Backend):
             return None
         folder = open_folder(options.disk_path)
         return None if folder.is_newer else open_disk_epoch(options.disk_path, folder)
+
+    @classmethod
+    def record_resets(cls, options: MemoryOptions, namespace: bytes) -> StoreEpoch | None:
+        """See ``RecordsResets``."""
+        url = options.store_url
+        return StoreEpoch(StoreUrl.parse(url).open, namespace) if url else None
 
     @classmethod
     def list_kv_on_disk(cls, options: MemoryOptions, dp_index: int) -> list[StoredKV] | None:
@@ -319,7 +364,11 @@ class MemoryBackend(Backend):
     ) -> None:
         if options.disk_path:
             open_folder(options.disk_path).save_manifest(namespace, manifest, model)
+        elif options.store_url:
+            save_label(StoreUrl.parse(options.store_url).open(), namespace, manifest, model)
 
     @classmethod
     def open_worker(cls, options: MemoryOptions, site: WorkerSite) -> MemoryPool:
+        if options.store_url:
+            return StorePool(options, site)
         return (DiskPool if options.disk_path else MemoryPool)(options, site)

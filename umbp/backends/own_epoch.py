@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """The epoch of an engine whose pool has other engines, but no epoch file that they all follow."""
 
+import abc
 import logging
 import secrets
 from typing import Any, Protocol, runtime_checkable
@@ -46,8 +47,24 @@ class RecordsResets(Protocol):
     """A backend without ``open_epoch`` whose resets outlast a restart."""
 
     @classmethod
-    def record_resets(cls, options: Any, namespace: bytes) -> OwnEpoch:
-        """Returns the source of an engine's epochs. Does not block."""
+    def record_resets(cls, options: Any, namespace: bytes) -> OwnEpoch | None:
+        """Returns the source of an engine's epochs, if its options need one. Does not block."""
+
+
+class FollowedEpoch(EpochSource):
+    """An ``EpochSource`` for which the resets of other processes wait."""
+
+    @abc.abstractmethod
+    def follow(self, *, keeps_kv: bool) -> None:
+        """The scheduler calls this once. With ``keeps_kv``, it cannot always empty vLLM's cache."""
+
+    @abc.abstractmethod
+    def common_epoch(self) -> int:
+        """Returns the epoch that only a reset of all namespaces ends. Does not block."""
+
+    @abc.abstractmethod
+    def close(self) -> None:
+        """Ends the following, so that no reset waits for this engine."""
 
 
 def random_epoch() -> int:

@@ -30,6 +30,13 @@ DISK_RELIABLE_BYTES: Final = "disk_reliable_bytes"
 no new KV or is behind with its writes. A pool with a reliable disk need not be exclusive: it can
 keep copies of blocks that the GPU has."""
 
+DISK_IS_STORE: Final = "disk_is_store"
+"""The entry of ``PoolStats.disk`` that is 1 if other hosts share the disk, and so its capacity."""
+
+DISK_PREFILL_RATE: Final = "disk_prefill_tokens_per_s"
+"""The entry of ``PoolStats.disk`` with the speed of prefill that earlier engines have left there,
+or 0. An engine uses it until it has measured its own."""
+
 
 def _int64(value: Any) -> Int64Array:
     return np.ascontiguousarray(value, dtype=np.int64)
@@ -205,6 +212,17 @@ class JobResult:
     bytes_left: int | None = None
 
 
+@attrs.frozen
+class PrefillRate:
+    """How fast an engine computes prompts of recent lengths, and the KV of its largest pool.
+
+    Both are 0 if the engine reads its disk however slow that is.
+    """
+
+    tokens_per_s: int
+    bytes_per_s: int
+
+
 @attrs.frozen(eq=False)
 class Prefix:
     """One refresh for ``WorkerPool.refresh``: the keys of a prompt, and how long to keep them.
@@ -224,6 +242,7 @@ class Prefix:
         ignores_disk: Whether the result should count an object as missing if only the disk has it.
             umbp sets this while the disk is slow to read, and then stores the object in host memory
             again.
+        prefill: For ``IDLE``, if the pool has a disk and the engine has measured this.
     """
 
     keys: Sequence[bytes]
@@ -233,6 +252,7 @@ class Prefix:
     tail_counts: Mapping[int, int] = attrs.field(factory=dict)
     is_renewal: bool = False
     ignores_disk: bool = False
+    prefill: PrefillRate | None = None
 
 
 @attrs.frozen

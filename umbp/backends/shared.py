@@ -103,12 +103,12 @@ class SharedPoolBackend(Backend):
     @classmethod
     def restorable_bytes(cls, options: SharedOptions, rank_count: int) -> int:
         settings = options.server_settings()
-        return max(settings.capacity_bytes, settings.disk_capacity_bytes or 0) if settings else 0
+        return max(settings.capacity_bytes, settings.below_bytes) if settings else 0
 
     @classmethod
     def has_disk(cls, options: SharedOptions) -> bool:
         settings = options.server_settings()
-        return bool(settings and settings.disk_path)
+        return bool(settings and settings.below)
 
     @classmethod
     def is_lasting(cls, options: SharedOptions) -> bool:
@@ -120,6 +120,7 @@ class SharedPoolBackend(Backend):
         disk.take_epoch()
         source = SharedEpoch(options.epoch_path)
         source.after_reset = disk.save_reset
+        source.await_hosts = disk.await_hosts
         return source
 
     @classmethod

@@ -68,10 +68,13 @@ class SharedEpoch(EpochSource):
 
     Attributes:
         after_reset: Copies a reset to other locations, or raises ``BackendError``.
+        await_hosts: Waits until other hosts have a namespace's reset, or raises ``BackendError``.
+            The engine calls it after ``advance``, and goes on reading the file meanwhile.
         common_epoch: That of the ``EpochTable``, as it was last read. Any thread may read it.
     """
 
     after_reset: Callable[[], None] | None = None
+    await_hosts: Callable[[bytes], None] | None = None
 
     def __init__(self, path: Path) -> None:
         self._file: int | None = None

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""``umbp disk``: shows or deletes the KV that engines have stored in a ``disk_path``."""
+"""``umbp disk``: shows or deletes the KV that engines have stored on a disk or in a store."""
 
 from pathlib import Path
 from typing import Annotated
@@ -11,7 +11,7 @@ from umbp.errors import ConfigError
 
 def disk(
     directory: Annotated[
-        Path, typer.Argument(metavar="DIR", help="Value of the option disk_path.")
+        str, typer.Argument(metavar="DIR", help="Value of the option disk_path or store_url.")
     ],
     remove: Annotated[
         bool, typer.Option("--remove", help="Delete the KV that no running engine uses.")
@@ -21,14 +21,21 @@ def disk(
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> int:
-    """Show the KV in a disk_path, or delete it.
+    """Show the KV in a disk_path or a store_url, or delete it.
 
-    Each rank of an engine has a folder. A namespace stands for a model and its configuration.
+    On a disk, each rank has a folder. A namespace stands for a model and its configuration.
     Without --remove, this command changes nothing. umbp itself deletes old KV when it needs space.
     Exit status 1: nothing was deleted, because it is in use; `umbp reset` clears that.
     """
-    from umbp.stored.inventory import show_or_remove
+    from umbp.backends.cache.disk.folder import find_folders
+    from umbp.backends.cache.store.url import is_store_url
+    from umbp.stored import inventory, stores
 
     if namespace == "":  # As from a variable that is not set.
         raise ConfigError("--namespace is empty; name a namespace, or leave the flag out")
-    return show_or_remove(directory, removes=remove, namespace=namespace or "", as_json=as_json)
+    name, path = namespace or "", Path(directory)
+    url = stores.find_store(directory, "DIR")
+    # A folder that has both a disk and a store stands for the disk.
+    if url and (is_store_url(directory) or not find_folders(path.expanduser())):
+        return stores.show_or_remove(url, removes=remove, namespace=name, as_json=as_json)
+    return inventory.show_or_remove(path, removes=remove, namespace=name, as_json=as_json)

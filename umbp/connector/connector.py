@@ -112,7 +112,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
         is_scheduler = role is KVConnectorRole.SCHEDULER
-        self._unreadable_disks: tuple[DiskSpeed, ...] = ()
+        self._first_disks: tuple[DiskSpeed, ...] = ()
         config, self._identity = self._hear_workers() if is_scheduler else self._name_engine()
         self._config, keyspace = config, self._identity.keyspace
         self._is_lasting = config.backend.is_lasting(config.backend_options)
@@ -182,7 +182,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         if self._vllm_config.lora_config is not None:
             check_adapter_hashes()
         if (answers := self._ask_workers(config)) is not None:
-            self._unreadable_disks = sum((one.unreadable_disks for one in answers if one), ())
+            self._first_disks = sum((one.disks for one in answers if one), ())
             return handshake.accept(config, answers)
         # A program drives vLLM's scheduler without an engine, so no model edits the configuration.
         config, identity = self._name_engine()
@@ -307,10 +307,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         local_hits = scheduler.local_hits(self, full_groups)
         pause = self._patches.enter_context(contextlib.closing(VllmPause()))
         self.scheduler_side.bind(rules, kv_cache_manager.block_pool, scheduler, local_hits, pause)
-        if self._unreadable_disks:
-            self.scheduler_side.take_worker_metadata(
-                WorkerMetadata([], disks=self._unreadable_disks)
-            )
+        if self._first_disks:
+            self.scheduler_side.take_worker_metadata(WorkerMetadata([], disks=self._first_disks))
         self._patches.enter_context(watch_steps(self.scheduler_side, self, kv_cache_manager))
         can_undo = why_steps_are_final(self._vllm_config, self._kv_cache_config) is None
         self._patches.enter_context(beside_other_connectors(self._loads, can_undo_steps=can_undo))

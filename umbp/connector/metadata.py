@@ -18,6 +18,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 
 from umbp.backends.base import Int64Array
+from umbp.backends.records import PrefillRate
 from umbp.fsm import (
     Event,
     RankArriving,
@@ -157,6 +158,7 @@ class StepMetadata(KVConnectorMetadata):
     only_copies: bool = False  # The step copies blocks, but has no pass that its result waits for.
     reset_job_id: int = 0  # Transfers up to this id are older than vLLM's last reset.
     empties_disk: bool = False  # The first step after this engine has reset a pool with a disk.
+    prefill: PrefillRate | None = None  # For the refreshes of a pool with a disk.
     shuts_down: bool = False  # The engine runs this step only to finish its stores.
     # These fields are for ``umbp.connector.worker.changes``.
     was_reset: bool = False  # A request wants to start after a reset, so the weights may be new.
@@ -256,12 +258,16 @@ class DiskSpeed:
         size_ratio: The disk's capacity divided by that of the pool in host memory. 0 while the disk
             fails or is behind with its writes.
         is_readable: False while lookups cannot see the disk's KV, as when another engine has it.
+        block_bytes: What the rank's pool reads for a block, by group.
+        prefill_tokens_per_s: See ``DISK_PREFILL_RATE``.
     """
 
     rank: int
     block_s: dict[int, float]
     size_ratio: float = 0.0
     is_readable: bool = True
+    block_bytes: dict[int, int] = attrs.field(factory=dict)
+    prefill_tokens_per_s: int = 0
 
 
 @attrs.define

@@ -71,7 +71,7 @@ class _Row:
             f"{kv.object_count:,}" if kv.namespace else "",
             format_size(kv.size_bytes),
             ", ".join(kv.releases) if kv.namespace else "",
-            _ago(kv.used_s) if kv.namespace else "",
+            ago(kv.used_s) if kv.namespace else "",
             ", ".join(self.notes),
         )
 
@@ -197,12 +197,16 @@ def _report(removals: Sequence[Removal], *, as_json: bool) -> int:
     return 1
 
 
-def _print(rows: Sequence[_Row]) -> None:
+def print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     console = open_console(sys.stdout)
     console.width = _WIDTH
+    print_rows(console, columns, rows)
+
+
+def _print(rows: Sequence[_Row]) -> None:
     for folder in dict.fromkeys(row.path.parent for row in rows):
         own = [row for row in rows if row.path.parent == folder]
-        print_rows(console, _COLUMNS, [row.cells() for row in own])
+        print_table(_COLUMNS, [row.cells() for row in own])
         lines = (
             f"Namespace {_short(row.kv)} differs from {_short(row.base)} in "
             f"{name_differences(fields, 'there')}."
@@ -218,7 +222,7 @@ def _short(kv: StoredKV) -> str:
     return kv.namespace[:6].hex()
 
 
-def _ago(time_s: float) -> str:
+def ago(time_s: float) -> str:
     age_s = max(0, int(time.time() - time_s))
     unit = next((name for name, unit_s in _UNITS_S.items() if age_s >= 2 * unit_s), "s")
     return f"{age_s // _UNITS_S[unit]} {unit} ago"

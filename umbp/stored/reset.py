@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Runs ``umbp reset``: begins a new epoch for all namespaces of a pool and of its disk.
+"""Runs ``umbp reset``: begins a new epoch for all namespaces of a pool and its disk or store.
 
 Every key has its epoch, and an engine reads its epoch file for each new request. So a reset needs
 no port. The engines of a server follow the file beside its socket, and those of ``memory`` the one
@@ -19,6 +19,7 @@ from umbp.backends.cache.disk import segments
 from umbp.backends.cache.disk.folder import DiskFolder, find_folders, is_locked, own_folder
 from umbp.backends.cache.disk.mounts import missing_mount
 from umbp.backends.cache.disk.survey import epochs
+from umbp.backends.cache.store.url import StoreUrl, is_store_url
 from umbp.backends.epoch_file import EpochTable, read_table, reset_each
 from umbp.backends.epoch_followers import await_followers
 from umbp.backends.host.servers import SCHEME
@@ -31,6 +32,7 @@ from umbp.errors import BackendError, ConfigError
 from umbp.options import format_size
 from umbp.stored.holders import Holder, holders_of
 from umbp.stored.removal import remove
+from umbp.stored.stores import Store, find_store
 from umbp.utils.console import say
 from umbp.utils.shell import shell_word
 from umbp.utils.timeouts import bounded_call, wait_until_solved
@@ -45,15 +47,19 @@ _ENGINES_S: Final = 20.0
 """How long the engines may take to confirm a reset. Their volume may be slow."""
 
 _OTHER_POOLS: Final = (
-    "for another pool, name the value of its option disk_path or address; the backends embedded "
-    "and memory without a disk are cleared only by a restart, and distributed by a restart with a "
-    "new key_namespace"
+    "for another pool, name the value of its option disk_path, store_url or address; the backends "
+    "embedded and memory without a disk are cleared only by a restart, and distributed by a "
+    "restart with a new key_namespace"
+)
+_KEEPS_KV: Final = (
+    "umbp cannot empty vLLM's own prefix cache in {}, because of --scheduler-cls or "
+    "--enable-return-routed-experts; restart that engine"
 )
 _ERRORS: Final = (OSError, BackendError, ConfigError, RuntimeError)
 
 
 def reset(given: str) -> int:
-    """Resets the disk or the pool that is ``given``, or else those at default addresses.
+    """Resets the disk, the store or the pool that is ``given``, or else those at default addresses.
 
     Returns 1 if KV from before may still be served, now or after a restart.
     """
@@ -61,6 +67,8 @@ def reset(given: str) -> int:
     path = Path(os.path.abspath(os.path.expanduser(given.removeprefix(SCHEME))))
     if not given:
         works = [partial(run.pool, address) for address in _default_pools()]
+    elif is_store_url(given):
+        works, run.stores = [], {StoreUrl.parse(given, "POOL"): False}
     elif given.startswith(SCHEME) or bounded_call(path.is_socket, _VOLUME_S, f"{path} is silent"):
         works = [partial(run.pool, Address(path))]
     else:
@@ -68,6 +76,9 @@ def reset(given: str) -> int:
     for work in works:
         with run.noting(work.args[0]):
             bounded_call(work, _VOLUME_S, "its volume has not answered")
+    for url, is_in_use in run.stores.items():
+        with run.noting(url):
+            run.store(Store(url), is_in_use=is_in_use)
     if not run.has_said:
         where = f"{given} has no KV of umbp" if given else "no pool runs at a default address"
         raise ConfigError(f"{where}; {_OTHER_POOLS}")
@@ -85,6 +96,8 @@ class _Reset:
         self._tables: dict[Path, EpochTable] = {}
         self._folders: set[DiskFolder] = set()
         self._unconfirmed: set[Path] = set()
+        # The stores that are left to reset, and whether a server is known to use each.
+        self.stores: dict[StoreUrl, bool] = {}
 
     def pool(self, address: Address) -> None:
         """Resets a server's pool, and its disk. The server may have ended."""
@@ -106,6 +119,8 @@ class _Reset:
         elif settings.disk_path:
             with self.noting(f"the disk in {settings.disk_path}"):
                 self._disk_of(address, settings, path)
+        elif settings.store_url:
+            self.stores[StoreUrl.parse(settings.store_url)] = True
 
     def disk(self, disk_path: Path) -> None:
         """Resets this user's folder in a ``disk_path``, and the pools that use it."""
@@ -113,6 +128,8 @@ class _Reset:
         if problem := next(filter(None, (missing_mount(disk_path, one) for one in records)), ""):
             self._fail(disk_path, f"{problem}; then repeat the reset")
         folders = find_folders(disk_path)
+        if url := find_store(str(disk_path), "POOL"):
+            self.stores.setdefault(url, False)
         for address in default_servers():
             settings = PoolSettings.read(address)
             if settings and (settings.disk_path == str(disk_path) or _among(folders, settings)):
@@ -123,6 +140,34 @@ class _Reset:
                 if folder != own_folder(disk_path):
                     _require_ours(folder.path, str(folder.path))
                 self._clear(folder)
+
+    def store(self, store: Store, *, is_in_use: bool) -> None:
+        """Resets a store, and so the pools of all hosts that use it."""
+        for path in store.other_users():
+            with self.noting(path):
+                _require_ours(path, str(store.url))
+        if not store.exists:
+            if is_in_use:
+                raise ConfigError("this command does not see it; run it beside the pool's server")
+            return
+        reached = ""
+        try:
+            engines = store.reset(_ENGINES_S)
+        except BackendError as error:
+            self._fail(f"an engine of {store.url}", str(error))
+        else:
+            for one in engines:
+                if one.keeps_kv:
+                    self._fail(f"an engine of {store.url}", _KEEPS_KV.format(one))
+            reached = f"; reached {', '.join(sorted(map(str, engines))) or 'no running engine'}"
+        self._say(f"reset the store {store.url}{reached}")
+        try:
+            freed = store.delete([one for one in store.survey() if not one.is_current])
+        except ConfigError as error:
+            self._say(f"its old KV is hidden, but not deleted: {error}")
+        else:
+            if freed:
+                self._say(f"deleted {format_size(freed)} there")
 
     @contextlib.contextmanager
     def noting(self, what: object) -> Iterator[None]:
@@ -185,12 +230,7 @@ class _Reset:
         except BackendError as error:
             problems = [f"{error}; check its volume, or restart it, and repeat the reset"]
         else:
-            problems = sorted(
-                f"umbp cannot empty vLLM's own prefix cache in {one}, because of --scheduler-cls "
-                "or --enable-return-routed-experts; restart that engine"
-                for one in followers
-                if one.keeps_kv
-            )
+            problems = sorted(_KEEPS_KV.format(one) for one in followers if one.keeps_kv)
         for problem in problems:
             self._unconfirmed.add(path)
             self._fail(f"an engine of {what}", problem)
@@ -241,7 +281,7 @@ def _epoch_path(address: Address, settings: PoolSettings | None) -> Path:
     if address.beside("epoch").exists():
         return address.beside("epoch")
     if settings and address.is_default:
-        return address.path.with_name(default_epoch_path(settings.disk_path).name)
+        return address.path.with_name(default_epoch_path(settings.below).name)
     if settings:
         return address.beside("epoch")
     return standalone.ServerAddress(address.path).beside(".epoch")

@@ -17,6 +17,7 @@ from typing import Final, Protocol
 import attrs
 
 from umbp.backends.base import Int64Array, PoolStats, Prefix
+from umbp.backends.records import PrefillRate
 
 EVICTIONS_KEPT_MAX: Final = 65_536
 """How many evicted keys are kept for ``take_evictions``. Beyond that, the oldest are dropped."""
@@ -181,15 +182,22 @@ class Tier(Copies, Protocol):
 
     Attributes:
         promoted: The keys in host memory that the tier has read, and that no load has used yet.
+        keeps_first_bytes: Whether a store leaves out what the tier has, so that a key's bytes never
+            change. A tier that several hosts write to cannot promise that.
+        piece_bytes_max: The most that the prefetcher should read at a time.
     """
 
     promoted: set[bytes]
+    keeps_first_bytes: bool = True
+    piece_bytes_max: int = 64 << 20
 
     def register(self, object_sizes: Sequence[int]) -> None:
         """Tells the tier the size of an object of each cache group."""
+        return
 
     def adopt_namespaces(self, own: bytes, earlier: Sequence[bytes]) -> None:
         """Makes keys of the namespace ``own`` also find the objects of ``earlier`` namespaces."""
+        return
 
     def object_bytes(self, key: bytes) -> int:
         """Returns the size of an object, or 0 if the tier lacks it."""
@@ -209,6 +217,10 @@ class Tier(Copies, Protocol):
 
         Higher priorities are written first. Without one, the objects get the highest so far.
         """
+
+    def note_prefill(self, key: bytes, prefill: PrefillRate) -> None:
+        """Tells the tier how fast the engine that uses this key computes KV."""
+        return
 
     def promote(self, chain: Chain, deadline_s: float) -> None:
         """Reads the objects that host memory lacks, as many as fit, or raises ``BackendError``.

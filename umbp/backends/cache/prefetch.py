@@ -38,7 +38,6 @@ _TURNOVER: Final = 1 / 8
 """The share of the pool's objects after whose eviction a prefix is refreshed again. LRU would lose
 it."""
 
-_PIECE_BYTES_MAX: Final = 64 << 20
 _PIECES_MIN: Final = 32
 _PIECE_S: Final = 0.25
 """How long the read of one piece may take. A piece is at most 1/32 of the pool, and a load waits
@@ -235,7 +234,7 @@ class Prefetcher:
 
         It stops when a load begins, or when the request no longer waits.
         """
-        piece_bytes = min(_PIECE_BYTES_MAX, self._capacity_bytes // _PIECES_MIN)
+        piece_bytes = min(self._tier.piece_bytes_max, self._capacity_bytes // _PIECES_MIN)
         piece_bytes = min(piece_bytes, self._tier.bytes_within(_PIECE_S))
         for chain in chains:
             absent = [at for at, is_here in enumerate(self._host.lookup(chain.keys)) if not is_here]

@@ -72,7 +72,8 @@ class TieredManager(CacheManager):
     def prepare_store(self, chains: Sequence[Chain]) -> Placement:
         # The first bytes under a key stay, so objects of the lower tier are not stored again.
         keys = [key for chain in chains if not chain.stays_in_memory for key in chain.keys]
-        below = frozenset(itertools.compress(keys, self.tier.contains(keys)))
+        exist = self.tier.contains(keys) if self.tier.keeps_first_bytes else ()
+        below = frozenset(itertools.compress(keys, exist))
         placement = self.host.prepare_store(chains, below)
         self._stores[placement.ticket] = chains
         return placement
@@ -107,6 +108,8 @@ class TieredManager(CacheManager):
         if is_news := not self._prefetcher.knows(prefix):
             self._prefetcher.note(prefix)
         keys, is_waiting = prefix.keys, prefix.use is PrefixUse.WAITING
+        if prefix.prefill is not None and keys:
+            self.tier.note_prefill(keys[0], prefix.prefill)
         needs_tier = is_waiting and self._prefetcher.needs_tier(prefix)
         in_host = self.host.refresh(prefix, timeout_s, is_all=not needs_tier)
         if is_waiting:

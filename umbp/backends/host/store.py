@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """The options of a store below a pool in host memory, and their checks."""
 
+from collections.abc import Iterable
 from typing import Any, Final
 
 from umbp.backends.cache.store.url import StoreUrl
@@ -53,4 +54,13 @@ def require_valid(url: str, capacity_bytes: int | None, disk_path: str) -> None:
         raise ConfigError(
             f"option store_capacity_bytes is {format_size(capacity_bytes)}, which holds no KV; "
             'write a size such as "1TiB"'
+        )
+
+
+def require_room(capacity_bytes: int, object_sizes: Iterable[int]) -> None:
+    """Raises ``ConfigError`` unless the store holds a few of a pool's largest objects."""
+    if (least := 4 * max(object_sizes)) > capacity_bytes:
+        raise ConfigError(
+            f"option store_capacity_bytes is {format_size(capacity_bytes)}, less than four KV "
+            f"blocks, {format_size(least, round_up=True)}; raise it"
         )

@@ -54,17 +54,17 @@ def default_folder() -> Path:
     return private_directory_of(tempfile.gettempdir())
 
 
-def default_address(namespace: bytes, disk_path: str) -> Address:
-    """Returns an address that only engines with this namespace and this disk have."""
-    name = hashlib.sha256(namespace + os.fsencode(disk_path)).hexdigest()[:_NAME_DIGITS]
+def default_address(namespace: bytes, below: str) -> Address:
+    """Returns an address that only engines with this namespace and this disk or store have."""
+    name = hashlib.sha256(namespace + os.fsencode(below)).hexdigest()[:_NAME_DIGITS]
     path = default_folder() / f"shared-{name}.sock"
     return _checked(path, f"the server's socket is {path}", "set a shorter TMPDIR")
 
 
-def default_epoch_path(disk_path: str) -> Path:
-    """Returns the epoch file that all servers at default addresses share for this disk."""
-    name = hashlib.sha256(os.fsencode(disk_path)).hexdigest()[:_NAME_DIGITS]
-    return default_folder() / (f"shared.{name}.epoch" if disk_path else "shared.epoch")
+def default_epoch_path(below: str) -> Path:
+    """Returns the epoch file that all servers at default addresses share for a disk or a store."""
+    name = hashlib.sha256(os.fsencode(below)).hexdigest()[:_NAME_DIGITS]
+    return default_folder() / (f"shared.{name}.epoch" if below else "shared.epoch")
 
 
 def has_default_server() -> bool:

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import attrs
 
-from umbp.backends.host import disk
+from umbp.backends.cache.store.url import StoreUrl
+from umbp.backends.host import disk, store
 from umbp.backends.host.huge_pages import huge_pages_option
 from umbp.backends.host.options import (
     DEFAULT_TOTAL_CAPACITY_BYTES,
@@ -49,19 +50,24 @@ class SharedOptions:
     disk_path: str = disk.path_option()
     disk_capacity_bytes: int | None = disk.capacity_option("engines and ranks")
     disk_write_bytes_per_s: int | None = disk.write_rate_option("engines and ranks")
+    store_url: str = store.url_option()
+    store_capacity_bytes: int | None = store.capacity_option()
     transfer_threads: int = transfer_threads_option()
     queue_limit: int = queue_limit_option()
 
     def __attrs_post_init__(self) -> None:
         self.address_for(b"")
         if self.starts_server:
+            store.require_valid(self.store_url, self.store_capacity_bytes, self.disk_path)
             disk.require_both(self.disk_path, self.disk_capacity_bytes)
             return
         for field in attrs.fields(SharedOptions):
-            if field.name.startswith("disk_") and getattr(self, field.name) != field.default:
+            tier, value = field.name.partition("_")[0], getattr(self, field.name)
+            if tier in ("disk", "store") and value != field.default:
+                shown = "set" if field.name == "store_url" else repr(value)
                 raise ConfigError(
-                    f"option {field.name} is {getattr(self, field.name)!r}, but the server at "
-                    f"{self.address} has the disk that it was started with; remove the option, and "
+                    f"option {field.name} is {shown}, but the server at {self.address} has the "
+                    f"{tier} that it was started with; remove the option, and "
                     f"give `umbp serve shared` the flag --{field.name.replace('_', '-')}"
                 )
 
@@ -84,14 +90,14 @@ class SharedOptions:
         """Returns the address of the server for an engine with this namespace."""
         if self.address:
             return parse_address(self.address)
-        return default_address(namespace, self._absolute_disk_path)
+        return default_address(namespace, self._absolute_disk_path or self._plain_store_url)
 
     @property
     def epoch_path(self) -> Path:
         """The epoch file that the engine follows."""
         if self.address:
             return parse_address(self.address).beside("epoch")
-        return default_epoch_path(self._absolute_disk_path)
+        return default_epoch_path(self._absolute_disk_path or self._plain_store_url)
 
     def own_settings(self) -> PoolSettings | None:
         """Returns the settings of the server that the engine starts, if it starts one."""
@@ -104,6 +110,8 @@ class SharedOptions:
             disk_capacity_bytes=self.disk_capacity_bytes,
             disk_write_bytes_per_s=self.disk_write_bytes_per_s or disk.DEFAULT_WRITE_BYTES_PER_S,
             has_write_budget=self.has_write_budget,
+            store_url=self._plain_store_url,
+            store_capacity_bytes=self.store_capacity_bytes,
         )
 
     def server_settings(self) -> PoolSettings | None:
@@ -130,3 +138,7 @@ class SharedOptions:
     @property
     def _absolute_disk_path(self) -> str:
         return self.disk_path and os.path.abspath(self.disk_path)
+
+    @property
+    def _plain_store_url(self) -> str:
+        return self.store_url and str(StoreUrl.parse(self.store_url))

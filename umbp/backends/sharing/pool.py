@@ -64,7 +64,7 @@ class SharedPool(WorkerPool):
         self._own = b""
         self._earlier: tuple[bytes, ...] = ()
         settings = options.server_settings()
-        self._expects_disk = bool(settings and settings.disk_path)
+        self._expects_disk = bool(settings and settings.below)
         self._tally = PoolTally(has_disk=self._expects_disk)
         self._member: Member | None = None
         self._is_closed = False

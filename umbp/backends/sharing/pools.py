@@ -14,7 +14,7 @@ from umbp.backends.base import PoolSite
 from umbp.backends.cache.disk.folder import DiskFolder
 from umbp.backends.cache.memory_file import create_memory_file
 from umbp.backends.cache.slabs import DEFAULT_ALIGNMENT_BYTES, rounded
-from umbp.backends.host import disk, huge_file, huge_pages, pool_file
+from umbp.backends.host import disk, huge_file, huge_pages, pool_file, store
 from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.messages import Join, Place
 from umbp.backends.sharing.pool_process import PoolProcess
@@ -95,6 +95,8 @@ class ServedPools:
             )
         if settings.disk_capacity_bytes:
             disk.require_room(int(settings.disk_capacity_bytes * pool.share), sizes)
+        if settings.store_capacity_bytes:
+            store.require_room(settings.store_capacity_bytes, sizes)
         self.first = self.first or join
         self._sizes[pool.ranks[0]] = sizes
 

@@ -16,13 +16,15 @@ import attrs
 import msgspec
 
 from umbp.backends.base import PoolStats, Prefix, PrefixUse
-from umbp.backends.cache.base import Chain
+from umbp.backends.cache.base import Chain, Tier
 from umbp.backends.cache.disk.folder import DiskFolder
 from umbp.backends.cache.disk.ranks import DiskShare
 from umbp.backends.cache.disk.tier import DiskTier
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.cache.policies.priority import PriorityPolicy
 from umbp.backends.cache.server import CacheServer
+from umbp.backends.cache.store.tier import StoreShare, StoreTier
+from umbp.backends.cache.store.url import StoreUrl
 from umbp.backends.cache.tiered import TieredManager
 from umbp.backends.host import limits
 from umbp.backends.shared_epoch import EpochStart
@@ -50,7 +52,7 @@ five times as long."""
 
 
 class _TiersOfEngines(TieredManager):
-    def __init__(self, host: LocalManager, tier: DiskTier) -> None:
+    def __init__(self, host: LocalManager, tier: Tier) -> None:
         super().__init__(host, tier, holds_max=HOLDS_MAX)
         self._clock = itertools.count(1.0)
         self._hears_of_ends = False
@@ -106,6 +108,13 @@ class ServedPlan(msgspec.Struct, frozen=True, kw_only=True):
             engine=self.engine,
         )
 
+    def open_store(self) -> StoreShare | None:
+        url, capacity_bytes = self.settings.store_url, self.settings.store_capacity_bytes
+        if not capacity_bytes:
+            return None
+        share = float(self.layout.pool_of(self.rank).share)
+        return StoreShare(url, StoreUrl.parse(url).open(), capacity_bytes, self.rank, share)
+
 
 class News(msgspec.Struct, frozen=True):
     stats: PoolStats
@@ -144,30 +153,35 @@ class ServedPool(Pool):
     """Runs one pool of a server in this process: its part of ``memory``, its disk and socket."""
 
     def __init__(self, plan: ServedPlan, memory: int) -> None:
-        span, disk = range(*plan.span), plan.disk
+        span, disk, store = range(*plan.span), plan.disk, plan.open_store()
         self._server = _listen(plan, memory)
         policy = partial(PriorityPolicy, keeps_new=True, holds_max=HOLDS_MAX)
         self._host = LocalManager(len(span), policy, piece_bytes=limits.PIECE_BYTES)
         self._mapping: PoolMapping | None = None
         self._disk: DiskTier | None = None
-        if disk:
-            self._mapping = PoolMapping(memory, span, ranks_allocate=plan.has_gpu)
-            self._disk = DiskTier(disk, self._host, self._mapping.memory)
-            self._mapping.wait(_MAPPING_S)
-        self._manager = _TiersOfEngines(self._host, self._disk) if self._disk else self._host
+        self._store: StoreTier | None = None
+        if disk or store:
+            self._mapping = mapping = PoolMapping(memory, span, ranks_allocate=plan.has_gpu)
+            self._disk = DiskTier(disk, self._host, mapping.memory) if disk else None
+            self._store = StoreTier(store, self._host, mapping.memory) if store else None
+            mapping.wait(_MAPPING_S)
+        tier = self._disk or self._store
+        self._manager = _TiersOfEngines(self._host, tier) if tier else self._host
         self._sweeper = DaemonExecutor(1, "umbp-sweep")
         self._ended: set[tuple[int, bytes]] = set()
         self._lock = threading.Lock()
         self._leases = HoldLeases()
         self._releaser = DaemonExecutor(1, "umbp-release")
         self._server.serve(self._manager, self._leases.note)
-        self._place = Place(self._server.generation, span.start, len(span), bool(disk))
+        self._place = Place(self._server.generation, span.start, len(span), bool(tier))
 
     def admit(self, sizes: Sequence[int], own: bytes, earlier: Sequence[bytes]) -> Place:
         with self._lock:
             self._manager.register(sizes)
             if earlier:
                 self._manager.adopt_namespaces(own, earlier)
+        if self._store is not None:
+            self._store.serve(own)
         return self._place
 
     def note_engines(self, count: int) -> None:
@@ -180,8 +194,9 @@ class ServedPool(Pool):
             if self._disk is not None:
                 for start in entered:
                     self._disk.enter_epoch(start)
+            if (tier := self._disk or self._store) is not None:
                 for epoch in left:
-                    self._disk.drop_epoch(epoch)
+                    tier.drop_epoch(epoch)
             for ended in {(epoch, namespace) for epoch in left} - self._ended:
                 self._ended.add(ended)
                 with suppress(RuntimeError):

@@ -29,6 +29,8 @@ from umbp.backends.cache.disk.leftovers import describe_leftovers
 from umbp.backends.cache.disk.mounts import missing_mount
 from umbp.backends.cache.disk.volume import TIMEOUT_S, unless_stalled
 from umbp.backends.cache.protocol import Channel
+from umbp.backends.cache.store.labels import save_label
+from umbp.backends.cache.store.url import StoreUrl
 from umbp.backends.history import HISTORY_BYTES
 from umbp.backends.lookup.stream import StreamListener
 from umbp.backends.shared_epoch import EpochStart
@@ -41,7 +43,8 @@ from umbp.backends.sharing.messages import Errand, Join, Poll, Welcome
 from umbp.backends.sharing.pools import ServedPools
 from umbp.backends.sharing.served import CLOSE_S, use_whole_process
 from umbp.backends.sharing.settings import PoolSettings
-from umbp.errors import ConfigError
+from umbp.backends.sharing.store_epochs import StoreEpochs
+from umbp.errors import BackendError, ConfigError
 from umbp.options import format_size
 from umbp.utils.threads import Thread
 
@@ -117,6 +120,9 @@ class PoolServer:
             on_error.callback(self._pools.close, 0.0)
             self._epochs = EpochKeeper(epoch_path, self._folder, settings.disk_path)
             on_error.callback(self._epochs.close)
+            self._store: StoreEpochs | None = None
+            if settings.store_url:
+                self._store = StoreEpochs(StoreUrl.parse(settings.store_url).open(), epoch_path)
             self._history = create_history_file()
             on_error.callback(os.close, self._history)
             inode = self._folder.path.stat().st_ino if self._folder else 0
@@ -174,6 +180,8 @@ class PoolServer:
             _hang_up(connection)
         self._pools.close(CLOSE_S)
         self._epochs.close()
+        if self._store is not None:
+            self._store.close()
         os.close(self._history)
         logging.getLogger("umbp").removeHandler(self._lines)
         suffixes = ("json", "log", "manifest.json") if self._last_connection is not None else ()
@@ -251,9 +259,13 @@ class PoolServer:
         try:
             if errand.label is None:
                 self._epochs.save_reset()
+                if self._store is not None:
+                    self._store.pass_resets_on()
+            elif self._store is not None:
+                save_label(self._store.objects, *msgspec.structs.astuple(errand.label))
             elif self._folder is not None:
                 self._folder.save_manifest(*msgspec.structs.astuple(errand.label))
-        except DISK_ERRORS as error:
+        except (*DISK_ERRORS, BackendError) as error:
             return Welcome(refusal=str(error))
         return Welcome(is_saved=True)
 
@@ -273,6 +285,8 @@ class PoolServer:
         return member
 
     def _serve(self, member: Attendee, channel: Channel) -> None:
+        if self._store is not None:
+            self._store.serve(member.join.namespace)
         while (found := self._pools.admit(member.join)) is None:
             channel.put(Welcome(work=self._work))
             channel.exchange()

@@ -10,6 +10,9 @@ from typing import Final, TypeVar
 from umbp.backends.cache.disk.folder import DiskFolder, open_folder, own_folder
 from umbp.backends.cache.disk.mounts import require_mounted
 from umbp.backends.cache.disk.survey import StoredKV, survey
+from umbp.backends.cache.store.epoch_poller import RESET_S
+from umbp.backends.cache.store.labels import save_label
+from umbp.backends.cache.store.url import StoreUrl
 from umbp.backends.sharing.address import Address, default_servers
 from umbp.backends.sharing.epochs import mount_record_path, reconcile, save_reset
 from umbp.backends.sharing.link import ServerLink
@@ -51,7 +54,10 @@ class ServerDisk:
         def save() -> None:
             if (folder := self._open()) is not None:
                 folder.save_manifest(label.namespace, label.manifest, label.model)
-            elif self._path:
+            elif self._settings and self._settings.store_url and self._options.starts_server:
+                objects = StoreUrl.parse(self._settings.store_url).open()  # No server may run yet.
+                save_label(objects, label.namespace, label.manifest, label.model)
+            elif self._settings and self._settings.below:
                 ask_to_save(self._options.address_for(b""), label)
 
         with self._without_disk():
@@ -83,6 +89,22 @@ class ServerDisk:
                 f"the reset has reached all engines, but not the disk in {self._path} ({error}); "
                 "repeat it when that disk and its server are back"
             ) from error
+
+    def await_hosts(self, namespace: bytes) -> None:
+        """Has the server pass the last reset on to its store, if any, and wait for other hosts.
+
+        Raises ``BackendError`` if some may not have it.
+        """
+        address = self._options.address_for(namespace)
+        settings = PoolSettings.read(address) or self._settings
+        if settings and settings.store_url:
+            try:
+                ask_to_save(address, None)
+            except (OSError, BackendError, ConfigError) as error:
+                raise BackendUnavailable(
+                    f"the reset has reached this host, but not all that use {settings.store_url}: "
+                    f"{error}"
+                ) from error
 
     @property
     def _path(self) -> str:
@@ -148,6 +170,8 @@ class ServerDisk:
 
 
 def ask_to_save(address: Address, label: Label | None) -> Welcome:
-    """Has a server save a label on its disk, or else the last reset."""
+    """Has a server save a label on its disk, or else the last reset, also in its store."""
+    settings = PoolSettings.read(address)
+    timeout_s = _CALL_S + (RESET_S if settings and settings.store_url and not label else 0.0)
     with contextlib.closing(ServerLink(address, threading.Event())) as link:
-        return link.run(Errand(VERSION, is_errand=True, label=label), _CALL_S)
+        return link.run(Errand(VERSION, is_errand=True, label=label), timeout_s)

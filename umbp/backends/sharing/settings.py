@@ -13,6 +13,7 @@ import msgspec
 from umbp.backends.cache.disk import segments
 from umbp.backends.cache.disk.folder import DiskFolder, open_folder, own_folder
 from umbp.backends.cache.disk.volume import check_volume
+from umbp.backends.cache.store.url import StoreUrl
 from umbp.backends.host import disk, huge_pages, limits
 from umbp.backends.host.amd_driver import Registrations, amd_driver
 from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
@@ -49,6 +50,8 @@ class PoolSettings:
     disk_capacity_bytes: int | None = None
     disk_write_bytes_per_s: int = disk.DEFAULT_WRITE_BYTES_PER_S
     has_write_budget: bool = True
+    store_url: str = ""
+    store_capacity_bytes: int | None = None
     disk_inode: int = attrs.field(default=0, eq=False)
     history_bytes: int = attrs.field(default=0, eq=False)
     use_hugepages: bool | None = attrs.field(default=False, eq=lambda wish: wish is not False)
@@ -63,10 +66,19 @@ class PoolSettings:
         disk.require_plausible(self.disk_capacity_bytes, 1)
 
     def __str__(self) -> str:
-        below = f" and {format_size(self.disk_capacity_bytes or 0)} in {self.disk_path}"
+        below = f" and {format_size(self.below_bytes)} in {self.below}"
         kind = {False: "memory", True: "huge pages", None: "huge or normal pages"}
         size = format_size(self.capacity_bytes)
-        return f"{size} of {kind[self.use_hugepages]}{below if self.disk_path else ''}"
+        return f"{size} of {kind[self.use_hugepages]}{below if self.below else ''}"
+
+    @property
+    def below(self) -> str:
+        """The path of the disk, or the URL of the store, or ""."""
+        return self.disk_path or self.store_url
+
+    @property
+    def below_bytes(self) -> int:
+        return self.disk_capacity_bytes or self.store_capacity_bytes or 0
 
     @property
     def huge_page_count(self) -> int:
@@ -97,6 +109,8 @@ class PoolSettings:
             problem = huge_pages.shortage(self.huge_page_count, may_have_them=may_run)
             huge_pages.refuse_or_warn(problem, is_required=bool(self.use_hugepages))
         memory = self._check_memory(may_run, counted)
+        if self.store_url:
+            StoreUrl.parse(self.store_url).check()
         try:
             warnings = self._check_disk(memory, may_run)
         except ConfigError as error:

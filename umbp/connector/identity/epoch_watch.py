@@ -12,7 +12,7 @@ import attrs
 
 from umbp.backends.base import EpochSource, LookupAnswer
 from umbp.backends.epoch_followers import FollowerLock, await_followers
-from umbp.backends.own_epoch import OwnEpoch, RecordsResets
+from umbp.backends.own_epoch import FollowedEpoch, OwnEpoch, RecordsResets
 from umbp.backends.shared_epoch import SharedEpoch
 from umbp.connector.identity.epoch_follower import EpochFollower
 from umbp.connector.start.config import ConnectorConfig
@@ -34,7 +34,7 @@ _RESET_S: Final = 5.0
 _START_S: Final = 60.0
 
 
-class EpochWatch(EpochSource):
+class EpochWatch(FollowedEpoch):
     """Reads and advances a namespace's epoch file on a thread, and keeps the last epoch read.
 
     While the file fails or is slow, ``screened`` hides hits. With ``has_own_memory``, it hides only
@@ -141,6 +141,11 @@ class EpochWatch(EpochSource):
             reset.cancel()
             raise BackendError(self._problem())
         epoch = reset.result()
+        if self._file.await_hosts is not None:
+            self._file.await_hosts(self._namespace)
+            # A server has replaced the epoch by that of its store.
+            wait([self.read_again()], LATE_S)
+            epoch, give_up_s = self._epoch, max(give_up_s, time.monotonic() + 2 * LATE_S)
         if self._follower is not None:
             self._follower.wake()
         confirm = partial(await_followers, self._file.path, give_up_s, self._namespace)

@@ -50,7 +50,7 @@ class Greeting:
     lookup_socket: Path | None
     pin_socket: Path | None
     block_bytes: int | None = None
-    unreadable_disks: tuple[DiskSpeed, ...] = ()
+    disks: tuple[DiskSpeed, ...] = ()
     # False if umbp has not found vLLM's worker. Nothing would then watch the weights.
     has_worker: bool = True
     # The rest is equal on all ranks.

@@ -22,7 +22,9 @@ from typing import Any, Final, NamedTuple
 from umbp import __version__
 from umbp.backends.base import StoredNamespace
 from umbp.backends.cache.disk.formats import UNKNOWN_RELEASE, WRITERS
+from umbp.backends.cache.store.url import StoreUrl
 from umbp.backends.shared_epoch import SharedEpoch
+from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.identity.earlier import HOW_TO_ADOPT, as_of_0_14, as_of_0_15, is_earlier
 from umbp.connector.identity.fields import differences, name_differences
 from umbp.connector.identity.hiding import comparable, filled, hidden
@@ -110,7 +112,7 @@ def survey_disk(
     is_adopted = config.options.disk_adopt
     if stored is None:
         _advise([], is_adopted=is_adopted)
-        return Survey()
+        return _of_store(config, manifest, vllm_config)
     own, spelled = digest(manifest), spelled or manifest
     others = sorted(
         (one for one in stored if one.namespace != own), key=lambda one: -one.size_bytes
@@ -152,6 +154,17 @@ def survey_disk(
     namespaces = {own, *(one[:NAMESPACE_BYTES] for one in earlier)}
     unadopted = 0 if is_adopted else sum(one.kv.size_bytes for one in matches)
     return Survey(earlier, f"; {_usable(stored, namespaces, manifest, unadopted)}", unadopted)
+
+
+def _of_store(config: ConnectorConfig, manifest: dict[str, Any], vllm_config: Any) -> Survey:
+    """Labels the engine's namespace in its store, if any. It lists none, as that may hang."""
+    options, model = config.backend_options, vllm_config.model_config
+    settings = options.server_settings() if isinstance(options, SharedOptions) else options
+    if not (url := getattr(settings, "store_url", "")):
+        return Survey()
+    own, name = digest(manifest), _IN_URL.sub("", model.model_weights or model.model)
+    config.backend.label_kv_on_disk(options, own, _as_written(manifest, own), name)
+    return Survey(summary=f"; shares KV through {StoreUrl.parse(url)}")
 
 
 def _with_epochs(

@@ -4,13 +4,15 @@
 import itertools
 import logging
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from math import ceil
 from typing import Final, TypeAlias
 
 import attrs
 import numpy as np
 
 from umbp.backends.base import LookupPart
+from umbp.backends.records import PrefillRate
 from umbp.connector.kv.groups import BoolArray, GroupRules
 from umbp.connector.kv.hits import Hit
 from umbp.connector.metadata import DiskSpeed
@@ -53,6 +55,9 @@ class DiskHits:
     """Shortens hits whose blocks take longer to read from disk than to compute.
 
     It learns both times as the engine runs. With ``restores_all``, it only warns of such hits.
+
+    Attributes:
+        prefill_rate: For prompts of recent lengths. None until the engine has measured it.
     """
 
     _core: Core
@@ -66,10 +71,15 @@ class DiskHits:
     def __attrs_post_init__(self) -> None:
         self.reads = DiskReads(self._core)
         self._block_s: dict[int, Mapping[int, float]] = {}  # By rank, then by group.
+        self.prefill_rate = PrefillRate(0, 0) if self._restores_all else None
+        self._block_bytes: dict[int, Mapping[int, int]] = {}
+        self._expected_tokens_per_s = 0
         self._lengths: deque[int] = deque(maxlen=_RECENT_REQUESTS)
         self._has_warned = False
 
     def note_speed(self, speed: DiskSpeed) -> None:
+        self._block_bytes[speed.rank] = speed.block_bytes
+        self._expected_tokens_per_s = speed.prefill_tokens_per_s or self._expected_tokens_per_s
         if speed.block_s and speed.block_s != self._block_s.get(speed.rank):
             self._block_s[speed.rank] = speed.block_s
             self.reads.note_read(self._clock())
@@ -77,17 +87,21 @@ class DiskHits:
     def judge_reads(self, tokens: int) -> bool:
         """Returns whether the disk reads prompts of recent lengths too slowly, compared to prefill.
 
-        First adds ``tokens``, the length of a finished request, to the recent lengths. Returns
-        False until both times are known, and always with ``restores_all``.
+        First adds ``tokens``, the length of a finished request, to the recent lengths, and updates
+        ``prefill_rate``. Returns False until both times are known, and with ``restores_all``.
         """
         self._lengths.append(tokens)
-        if self._restores_all or not (self._block_s and self._prefill.is_known):
+        self._prefill.time_steps()
+        if self._restores_all or not self._prefill.is_known:
             return False
         # A long prompt weighs more, and the disk reads it faster in proportion to its prefill.
         tokens = sum(one * one for one in self._lengths) // max(1, sum(self._lengths))
         full = [group for group in self._rules.groups if group.needs_all_blocks]
         counts = {one.index: tokens / one.block_tokens for one in full} | self._rules.tail_counts()
-        return self._slowest_s(counts) > _QUICK_SHARE * self._prefill.predict_s(0, tokens)
+        if compute_s := self._prefill.predict_s(0, tokens):
+            size_bytes = _largest(counts, self._block_bytes.values())
+            self.prefill_rate = PrefillRate(ceil(tokens / compute_s), int(size_bytes / compute_s))
+        return _largest(counts, self._block_s.values()) > _QUICK_SHARE * compute_s
 
     def paying(self, context: RequestContext, whole: Hit, found: DiskAnswer, search: Search) -> Hit:
         """Returns the hit ``whole``, or a shorter one if computing the rest beats reading the disk.
@@ -96,7 +110,8 @@ class DiskHits:
         """
         self._prefill.time_steps()
         begin = found.begin_tokens
-        if not (self._block_s and self._prefill.is_known) or whole.end_tokens <= begin:
+        is_known = self._prefill.is_known or self._expected_tokens_per_s
+        if not (self._block_s and is_known) or whole.end_tokens <= begin:
             return whole
         unread = {
             part.group_index: frozenset(itertools.compress(part.hashes, mask.tolist()))
@@ -107,11 +122,11 @@ class DiskHits:
         masks = zip(found.usable, found.only_on_disk, strict=True)
         near = search([usable & ~on_disk for usable, on_disk in masks], whole.end_tokens)
         near_end = max(begin, near.end_tokens)
-        hits = {Reach(near_end, 0.0, self._prefill.predict_s(begin, near_end)): near}
+        hits = {Reach(near_end, 0.0, self._compute_s(begin, near_end)): near}
         cuts = sorted(self._cuts(context, found, near_end, whole.end_tokens, read_s))
         for hit in (*(search(found.usable, cut) for cut in cuts), whole):
             if (end := hit.end_tokens) > near_end:
-                compute_s = self._prefill.predict_s(begin, end)
+                compute_s = self._compute_s(begin, end)
                 hits[Reach(end, self._read_s(hit, found, unread), compute_s)] = hit
         reaches = list(hits)
         best = self.reads.choose(context, reaches, self._room(context), self._clock())
@@ -150,14 +165,12 @@ class DiskHits:
             index = part.group_index
             kept = max(0, found.on_gpu.get(index, 0) - begin // sizes[index])
             counts[index] = len(unread[index].intersection(part.hashes[kept:]))
-        return self._slowest_s(counts)
+        return _largest(counts, self._block_s.values())
 
-    def _slowest_s(self, counts: Mapping[int, float]) -> float:
-        """Returns the seconds in which the slowest rank reads ``counts`` blocks, given by group."""
-        return max(
-            sum(count * block_s.get(index, 0.0) for index, count in counts.items())
-            for block_s in self._block_s.values()
-        )
+    def _compute_s(self, begin: int, end: int) -> float:
+        if self._prefill.is_known:
+            return self._prefill.predict_s(begin, end)
+        return (end - begin) / self._expected_tokens_per_s
 
     def _room(self, context: RequestContext) -> Room:
         share = missing_blocks(self._rules, context.source) / self._block_count
@@ -177,3 +190,9 @@ class DiskHits:
                 if self._restores_all
                 else "vLLM recomputes what umbp has not prefetched",
             )
+
+
+def _largest(counts: Mapping[int, float], ranks: Iterable[Mapping[int, float]]) -> float:
+    """Returns the most that ``counts`` blocks cost any rank. All are given by group."""
+    totals = (sum(count * cost.get(at, 0) for at, count in counts.items()) for cost in ranks)
+    return max(totals, default=0.0)

@@ -9,7 +9,7 @@ from typing import Final
 import attrs
 
 from umbp.backends.base import EpochSource
-from umbp.backends.own_epoch import random_epoch
+from umbp.backends.own_epoch import FollowedEpoch, random_epoch
 from umbp.connector.identity.epoch_watch import EpochWatch
 from umbp.connector.metadata import ModelChange
 from umbp.connector.scheduler.driver import CoreDriver
@@ -50,7 +50,7 @@ class Resets:
     _new_read: Future[int | None] | None = attrs.field(default=None, init=False)
 
     def __attrs_post_init__(self) -> None:
-        if isinstance(self._shared_epoch, EpochWatch):
+        if isinstance(self._shared_epoch, FollowedEpoch):
             self._shared_epoch.follow(keeps_kv=self._keeps_kv)
 
     def reset(self, *, has_old_kv: bool) -> bool:
@@ -89,8 +89,8 @@ class Resets:
             self._shared_epoch.log_changes()
 
     def _read_common(self) -> int:
-        watch = self._shared_epoch
-        return watch.common_epoch() if isinstance(watch, EpochWatch) else 0
+        source = self._shared_epoch
+        return source.common_epoch() if isinstance(source, FollowedEpoch) else 0
 
     def arrived(self, request_id: str) -> None:
         """Starts a read of the shared epoch file, for which a new request will wait.

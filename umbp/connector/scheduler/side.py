@@ -14,6 +14,7 @@ import attrs
 
 from umbp.backends.base import EpochSource, LookupClient
 from umbp.backends.history import History
+from umbp.backends.own_epoch import FollowedEpoch
 from umbp.connector.identity.adapters import AdapterHashes
 from umbp.connector.identity.epoch_watch import EpochWatch
 from umbp.connector.kv.groups import GroupRules
@@ -479,6 +480,8 @@ class SchedulerSide:
         if self._explainer is not None:
             self._explainer.refused(message.refused)
         self._link.add_refreshes(message, computes, starts.any_computes)
+        if message.refreshes and self._disk is not None:
+            message.prefill = self._disk.prefill_rate
         message.shuts_down = not core.store_queue.is_limited
         message.reset_job_id = self._resets.last_job_id
         message.was_reset = core.queue.weight_checks.tells_of_reset(message.number)
@@ -647,7 +650,7 @@ class SchedulerSide:
     def close(self) -> None:
         """Implements ``shutdown``: undoes the patches of vLLM, and closes the clients."""
         self._scheduler.close()
-        if isinstance(self._shared_epoch, EpochWatch):
+        if isinstance(self._shared_epoch, FollowedEpoch):
             self._shared_epoch.close()
         if self._reuse is not None:
             self._reuse.close()

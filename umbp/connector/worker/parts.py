@@ -168,7 +168,7 @@ class WorkerParts:
             lookup_socket=self._server.path if self._server else None,
             pin_socket=self._pin_server.path if self._pin_server else None,
             block_bytes=largest_block_bytes(kv_cache_config),
-            unreadable_disks=self.disk_speed.if_unreadable() if self.disk_speed else (),
+            disks=(self.disk_speed.at_start(),) if self.disk_speed else (),
             identity=identity,
             topology=self._config.topology,
             instance=self._config.instance(self._keyspace),

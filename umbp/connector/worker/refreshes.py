@@ -14,6 +14,7 @@ import attrs
 import numpy as np
 
 from umbp.backends.base import Int64Array, Prefix, PrefixUse, WorkerPool
+from umbp.backends.records import PrefillRate
 from umbp.connector.kv.topology import Topology
 from umbp.connector.metadata import PlanPart, RankFinds, RankLoss, RefreshPlan, unpack_ids
 from umbp.errors import BackendError
@@ -61,6 +62,9 @@ class Refresher:
 
     ``make_keys`` returns this rank's keys for an epoch and the blocks of one group. ``may_ask``
     says whether a step may call ``pool.contains``, to leave out other ranks' keys of absent blocks.
+
+    Attributes:
+        prefill: See ``Prefix``.
     """
 
     def __init__(
@@ -72,6 +76,7 @@ class Refresher:
         *,
         may_ask: bool = True,
     ) -> None:
+        self.prefill: PrefillRate | None = None
         self._may_ask = may_ask
         self._rank = rank
         self._topology = topology
@@ -95,12 +100,13 @@ class Refresher:
             present = self._pool.refresh(
                 Prefix(
                     keys,
-                    PrefixUse(plan.use),
+                    use := PrefixUse(plan.use),
                     plan.request_id,
                     plan.priority,
                     plan.tail_counts or {},
                     plan.is_renewal,
                     plan.ignores_disk,
+                    self.prefill if use is PrefixUse.IDLE else None,
                 )
             )
         except BackendError as error:

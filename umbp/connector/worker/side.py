@@ -180,7 +180,7 @@ class WorkerSide:
         if metadata.shuts_down and isinstance(self._pool, WritesBehind):
             self._pool.begin_shutdown()
         if self._manages_pool:
-            self._refreshes = metadata.refreshes
+            self._refreshes, self._refresher.prefill = metadata.refreshes, metadata.prefill
         self._is_idle, self._unread = metadata.is_idle, metadata.unread
         for plan in metadata.loads:
             if plan.overlap is None:

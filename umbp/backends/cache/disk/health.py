@@ -6,7 +6,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from umbp.backends.cache.disk.folder import FULL
@@ -61,7 +61,7 @@ class Health:
         if self._is_stalled:
             return DiskState.STALLED
         if codes := writer.errors.codes_within(_ERROR_S):
-            return _state_of(codes)
+            return state_of_errors(codes)
         if not writer.is_open:
             return DiskState.HELD if writer.claim.is_refused else DiskState.OPENING
         return self._state_of_open_disk()
@@ -81,7 +81,7 @@ class Health:
             "disk_used_bytes": writer.store.used_bytes if serves else 0,
             "disk_objects": max(0, object_count) if serves else 0,
             "disk_has_unseen_misses": int(self._has_unseen_misses()),
-            **_GAUGES[state],
+            **state_gauges(state),
         }
 
     def _has_unseen_misses(self) -> bool:
@@ -134,7 +134,11 @@ class Health:
                 )
 
 
-def _state_of(codes: set[int | None]) -> DiskState:
+def state_gauges(state: DiskState) -> Mapping[str, int]:
+    return _GAUGES[state]
+
+
+def state_of_errors(codes: set[int | None]) -> DiskState:
     if codes.issubset(FULL):
         return DiskState.FULL
     return DiskState.READ_ONLY if codes.issubset(FULL + _READ_ONLY) else DiskState.FAILING

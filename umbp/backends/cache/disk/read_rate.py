@@ -66,6 +66,13 @@ class ReadRate:
             self.is_unconfirmed = False
             self._weaken()
 
+    def take(self, bytes_per_s: int) -> None:
+        """Replaces the rate by one that was measured elsewhere."""
+        with self._lock:
+            self.bytes_per_s, self.is_unconfirmed = bytes_per_s, False
+            self._bytes, self._seconds = bytes_per_s * _TELLING_S, _TELLING_S
+            self._measured_s = self._clock()
+
     def _weaken(self) -> None:
         if self._seconds > _OLD_WEIGHT_S:
             self._bytes, self._seconds = self.bytes_per_s * _OLD_WEIGHT_S, _OLD_WEIGHT_S

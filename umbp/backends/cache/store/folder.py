@@ -12,7 +12,7 @@ import secrets
 import shutil
 import threading
 from collections.abc import Iterator, Sequence
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Final
 
 from umbp.backends.cache.disk.folder import require_private
@@ -90,7 +90,9 @@ class Folder(Objects):
         # A pack's name is too long for a suffix, and begins with its time.
         temporary = target.with_name(f"{target.name[:3]}-{secrets.token_hex(8)}.tmp")
         try:
-            with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            with open(
+                os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb"
+            ) as file:
                 file.write(data)
             os.replace(temporary, target)
         except OSError:
@@ -108,11 +110,11 @@ class Folder(Objects):
         for path in paths if self._exists() else ():
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(self._root + path)
-        for folder in {path.rpartition("/")[0] for path in paths}:
+        # Deepest first, and never ``packs`` itself.
+        folders = {one for path in paths for one in PurePath(path).parents[:-2]}
+        for folder in sorted(folders, reverse=True):
             with contextlib.suppress(OSError):  # It has other files.
-                while "/" in folder:
-                    os.rmdir(self._root + folder)
-                    folder = folder.rpartition("/")[0]
+                os.rmdir(f"{self._root}{folder}")
 
     def room_bytes(self, own_bytes: int) -> float:
         if not self._exists():
