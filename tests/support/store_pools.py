@@ -92,7 +92,7 @@ class StoreHost(DiskRig):
         self._namespace, self._sizes, self._job_ids = namespace, sizes, itertools.count()
         groups = [GroupShape(1, (size,)) for size in sizes]
         self._kv = make_kv_memory(KVShape.LBH, groups, block_count=256)
-        with mock.patch.object(StoreUrl, "open", lambda _: self.gate):
+        with mock.patch.object(StoreUrl, "open", return_value=self.gate):
             self.pool = MemoryBackend.open_worker(self.options, attrs.evolve(SITE, **site))
             self.pool.register(attrs.evolve(self._kv.memory, namespace=namespace))
             self.epoch = MemoryBackend.record_resets(self.options, namespace)

@@ -42,7 +42,7 @@ _BUSY: Final = object()
 """Stands for a load among those of the prefetcher, which then stops after its present piece."""
 
 
-def _nothing(*_: Any, **__: Any) -> None:
+def nothing(*_: Any, **__: Any) -> None:
     """Replaces a function. A mock would keep the arguments of every call."""
 
 
@@ -50,17 +50,20 @@ def _no_checksum(*_: Any) -> bytes:
     return bytes(16)
 
 
-class _NoThread:
-    __init__ = start = join = _nothing
+class NoThread:
+    __init__ = start = join = nothing
 
     def is_alive(self) -> bool:
         return False
 
 
-class _Reads:
+class Reads:
     """Takes the place of a disk's files. ``end_s`` is when the reads so far will have ended."""
 
-    def __init__(self, bytes_per_s: float, on_busy: Callable[[], None]) -> None:
+    def __init__(
+        self, bytes_per_s: float, on_busy: Callable[[], None], latency_s: float = 0.0
+    ) -> None:
+        self.latency_s = latency_s
         self.end_s = self.now_s = 0.0
         self._bytes_per_s, self._on_busy = bytes_per_s, on_busy
         self._lock = threading.Lock()
@@ -73,7 +76,7 @@ class _Reads:
             if self.end_s >= self.now_s:
                 self._on_busy()
 
-    write = _nothing
+    write = nothing
 
 
 class TimedDisk(Umbp):
@@ -85,7 +88,7 @@ class TimedDisk(Umbp):
         rate = max(1, round(1e9 * disk.write_gb_per_s / scale))
         super().__init__(blocks, block_bytes, disk_write_bytes_per_s=rate, **options)
         self._scale, self._disk = scale, disk
-        self._reads = _Reads(1e9 * disk.read_gb_per_s / scale, self._stop_prefetch)
+        self._reads = Reads(1e9 * disk.read_gb_per_s / scale, self._stop_prefetch)
         self._write_s = self._due_s = 0.0
         self._load_ends_s: dict[int, float] = {}
         self._requests: dict[int, str] = {}
@@ -97,28 +100,30 @@ class TimedDisk(Umbp):
 
     def open(self, engine: Any) -> None:
         """See ``Connector``."""
-        one_at_a_time = threading.Lock()
-
-        def load(pool: HostPool, kind: Any, job: Any) -> Any:
-            with one_at_a_time:
-                result = plain(pool, kind, job)
-                self._load_ends_s[job.job_id] = min(self._reads.end_s, self._reads.now_s + _LOAD_S)
-            return result
-
-        plain = HostPool._run_from_tier
-        with (
-            mock.patch.object(HostPool, "_run_from_tier", load),
-            mock.patch.object(tier, "ReadRate", partial(ReadRate, lambda: self._reads.end_s)),
-        ):
-            super().open(engine)
-        manager = self.workers[0].worker_side._pool._manager
-        self._tier, self._prefetcher = manager.tier, manager._prefetcher
-        self._writer = manager.tier._writer
+        with mock.patch.object(tier, "ReadRate", partial(ReadRate, lambda: self._reads.end_s)):
+            self._open_pool(engine)
+        self._writer = self._tier._writer
         self._writer.store._io = self._reads
         with self._on_writer_time():
             self._writer._open()
         if self._disk.budget is not None:
             self._give_budget(self._disk.budget)
+
+    def _open_pool(self, engine: Any) -> None:
+        one_at_a_time, reads = threading.Lock(), self._reads
+
+        def load(pool: HostPool, kind: Any, job: Any) -> Any:
+            with one_at_a_time:
+                result = plain(pool, kind, job)
+                end_s = reads.end_s + reads.latency_s
+                self._load_ends_s[job.job_id] = min(end_s, reads.now_s + _LOAD_S)
+            return result
+
+        plain = HostPool._run_from_tier
+        with mock.patch.object(HostPool, "_run_from_tier", load):
+            Umbp.open(self, engine)
+        manager = self.workers[0].worker_side._pool._manager
+        self._tier, self._prefetcher = manager.tier, manager._prefetcher
 
     def _give_budget(self, share: float) -> None:
         """Turns the budget on, after an earlier engine has left this share of it."""
@@ -205,7 +210,7 @@ def open_disks(
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="umbp-hits-"))
         for patch in (
             epoch_at_once(),
-            *(mock.patch.object(one, "Thread", _NoThread) for one in (tier, prefetch, health)),
+            *(mock.patch.object(one, "Thread", NoThread) for one in (tier, prefetch, health)),
             *(
                 mock.patch.object(one, "objects_per_call", objects_per_call)
                 for one in (tier, writer)
@@ -213,8 +218,8 @@ def open_disks(
             mock.patch.object(tier, "_START_S", 0.0),
             mock.patch.object(tier.logger, "disabled", True),
             mock.patch.object(tier.DiskTier, "is_late", False),
-            mock.patch.object(probe.Probe, "run", _nothing),
-            mock.patch.object(bounce, "_copy", _nothing),
+            mock.patch.object(probe.Probe, "run", nothing),
+            mock.patch.object(bounce, "_copy", nothing),
             mock.patch.object(shutil, "disk_usage", volume),
             mock.patch.object(formats, "checksum", _no_checksum),
         ):

@@ -41,7 +41,6 @@ class Run:
     ) -> Iterator[None]:
         """Starts the engines, and closes them in the end."""
         self._balancer = BALANCERS[contender.balancer]()
-        on_our_time = functools.partial(open_scheduler_side, clock=self._clock)
         name, blocks = contender.connector, int(pool * model.block_count)
         connectors: contextlib.AbstractContextManager[Sequence[Counted]]
         if contender.disk is not None:
@@ -56,17 +55,32 @@ class Run:
             connectors = open_on_mori(name, blocks, engine_count, model.block_bytes, self._clock)
         else:
             connectors = open_connectors(name, blocks, engine_count, model.block_bytes)
+        with connectors as opened, self.engines_on_clock() as stack:
+            for connector in opened:
+                self.start_engine(connector, model, times, contender, stack)
+            yield
+
+    @contextlib.contextmanager
+    def engines_on_clock(self) -> Iterator[contextlib.ExitStack]:
+        """Gives the stack for ``start_engine``, which closes the engines in the end."""
+        on_our_time = functools.partial(open_scheduler_side, clock=self._clock)
         with (
             mock.patch.object(umbp_connector, "open_scheduler_side", on_our_time),
             _without_bytes(),
-            connectors as opened,
             contextlib.ExitStack() as stack,
         ):
-            for connector in opened:
-                scheduler = model.start(connector, contender, stack)
-                engine = TimedEngine(scheduler, connector, times, model.blocks, self._on_end)
-                self.engines.append(engine)
-            yield
+            yield stack
+
+    def start_engine(
+        self,
+        connector: Counted,
+        model: Model,
+        times: Times,
+        contender: Contender,
+        stack: contextlib.ExitStack,
+    ) -> None:
+        scheduler = model.start(connector, contender, stack)
+        self.engines.append(TimedEngine(scheduler, connector, times, model.blocks, self._on_end))
 
     def _clock(self) -> float:
         return self.now_s

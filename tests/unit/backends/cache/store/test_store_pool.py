@@ -215,7 +215,10 @@ def test_a_new_namespace_takes_the_space_of_a_dead_one(fleet):
 
 def test_what_nobody_has_used_for_a_week_is_deleted_and_no_file_of_the_user(fleet):
     long_ago_s = time.time() - listing.AGE_MAX_S - 60
-    with mock.patch.object(StoreTier, "_wall_clock", lambda _: long_ago_s), fleet.host() as old:
+    with (
+        mock.patch.object(StoreTier, "_wall_clock", staticmethod(lambda: long_ago_s)),
+        fleet.host() as old,
+    ):
         old.write(keys := old.prompt(1))
         old.end(keys, PrefillRate(10, 10))
         until(lambda: any(fleet.objects.paths("rates")))
@@ -266,7 +269,7 @@ def test_a_quota_makes_the_store_shrink_and_take_new_blocks(fleet):
 @pytest.mark.parametrize("skew_s", [-86_400, -30, 30, 86_400])
 def test_hosts_whose_clocks_differ_find_each_others_packs(fleet, skew_s):
     a = fleet.host()
-    with mock.patch.object(StoreTier, "_wall_clock", lambda _: time.time() + skew_s):
+    with mock.patch.object(StoreTier, "_wall_clock", staticmethod(lambda: time.time() + skew_s)):
         b = fleet.host()
     for number, (writer, reader) in enumerate([(b, a), (a, b), (b, a), (a, b)]):
         writer.write(keys := writer.prompt(number))
@@ -276,13 +279,14 @@ def test_hosts_whose_clocks_differ_find_each_others_packs(fleet, skew_s):
 def test_a_pack_that_a_listing_shows_late_is_found(fleet):
     now_s = time.time()
     with (
-        mock.patch.object(StoreTier, "_wall_clock", lambda _: now_s),
+        mock.patch.object(StoreTier, "_wall_clock", staticmethod(lambda: now_s)),
         mock.patch.object(keeper, "_RECENT_S", 0.1),
     ):
         a, b = fleet.host(), fleet.host()
         b.gate.shows = lambda path: path > packs.path_at(int(1000 * now_s) + 1000)
         a.write(late := a.prompt(1))
-        b.gate.shows = lambda path, hidden=set(fleet.packs()): path not in hidden
+        hidden = set(fleet.packs())
+        b.gate.shows = lambda path: path not in hidden
         for number in (2, 3):
             now_s += 30
             a.write(keys := a.prompt(number))
