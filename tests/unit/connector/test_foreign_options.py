@@ -42,6 +42,15 @@ def on_disk(size):
     return {"disk_path": "/mnt/kv", "disk_capacity_bytes": size}
 
 
+def in_store(url="file:///mnt/kv"):
+    return {"store_url": url, "store_capacity_bytes": GIB}
+
+
+def obj(**config):
+    config = {"bucket": "kv", "endpoint_override": "me:hush@127.0.0.1:9", **config}
+    return {"type": "obj", "store_config": config}
+
+
 def named(*names):
     return dict.fromkeys(names, 2)
 
@@ -68,7 +77,15 @@ STARTS = [
     (CPU | {"store_trigger": "on_compute"}, TOTAL, ""),
     (CPU | {"store_trigger": "on_preemption"}, TOTAL, "store_trigger"),
     (TIERED | {TIERS: []}, TOTAL, ""),
-    (TIERED | {TIERS: [FS]}, TOTAL | on_disk(100 * GIB), "disk_capacity_bytes"),
+    (TIERED | {TIERS: [FS]}, TOTAL | on_disk(100 * GIB), "store_capacity disk_capacity"),
+    (TIERED | {TIERS: [FS], "disk_capacity_bytes": GIB}, TOTAL | on_disk(GIB), "place"),
+    (TIERED | {TIERS: [FS], "store_capacity_bytes": GIB}, TOTAL | in_store(), ""),
+    (
+        TIERED | {TIERS: [FS | {"root_dir": "kv 1%"}], "store_capacity_bytes": GIB},
+        TOTAL | in_store(f"file://{Path.cwd()}/kv 1%25"),
+        "",
+    ),
+    (TIERED | {TIERS: [FS]} | in_store("/other"), TOTAL | in_store("/other"), "root_dir"),
     (
         TIERED | {TIERS: [FS | named("n_read_threads", "n_write_threads")]} | on_disk(GIB),
         TOTAL | on_disk(GIB),
@@ -79,7 +96,7 @@ STARTS = [
         | {"tier_poll_interval_s": 0, "backpressure": {"policy": "drop"}}
         | {TIERS: [FS | {"enable_kv_events": True, "locality": "LOCAL", "backpressure": {}}]},
         TOTAL | on_disk(100 * GIB),
-        "tier_poll backpressure enable_kv_events locality backpressure limit",
+        "holds tier_poll backpressure enable_kv_events locality backpressure limit",
     ),
     # SimpleCPUOffloadConnector
     (CPU | {"lazy_offload": True}, TOTAL | {"lazy_offload": True}, ""),
@@ -173,7 +190,12 @@ STARTS = [
         SHARED | {"capacity_bytes": RANKS * GIB},
         "per_rank",
     ),
-    (SHARED | TIERED | {TIERS: [FS]}, SHARED | EACH | on_disk(100 * GIB), "total limit"),
+    (SHARED | TIERED | {TIERS: [FS]}, SHARED | EACH | on_disk(100 * GIB), "total host limit"),
+    (
+        SHARED | TIERED | {TIERS: [FS], "store_capacity_bytes": GIB},
+        SHARED | EACH | in_store(),
+        "total",
+    ),
     (SHARED | DISK, SHARED | on_disk(RANKS * 100 * GIB), "capacity_bytes"),
     (
         SHARED | {"endpoint": "/run/kv/pool.sock", "num_workers": 2, "dram_numa_node": 0},
@@ -184,8 +206,25 @@ STARTS = [
 
 REFUSED = [
     (TIERED | {TIERS: [FS], "canonical_layout": True}, "canonical_layout .* parallel sizes"),
-    (TIERED | {TIERS: [FS, {"type": "p2p", "port": 5710}]}, "'p2p', .* no tier but a local disk"),
+    (TIERED | {TIERS: [FS, {"type": "p2p", "port": 5710}]}, "'p2p', .* no tier but a folder"),
     (TIERED | {TIERS: [{"type": "obj", "store_config": {"secret_key": "hush"}}]}, "'obj'"),
+    (
+        TIERED | {TIERS: [obj(access_key="hush", secret_key="hush") | {"prefix": "a/b"}]},
+        'to "s3://kv/a/b" .* AWS_ENDPOINT_URL; .* AWS_ACCESS_KEY_ID; .* AWS_SECRET_ACCESS_KEY$',
+    ),
+    (TIERED | {TIERS: [FS, obj(region="eu")]}, '"s3://kv" .* AWS_REGION; .*credentials=instance'),
+    (TIERED | {TIERS: [obj(bucket="me:hush@kv")]}, '"s3://bucket/prefix"'),
+    (TIERED | {TIERS: [{"type": "obj", "store_config": "hush"}]}, '"s3://bucket/prefix"'),
+    (TIERED | {TIERS: [obj(connection_string="hush") | {"client": "nixl-azure-blob"}]}, "an S3"),
+    (TIERED | {TIERS: [FS]} | in_store("s3://me:hush@kv"), "store_url is unusable"),
+    (
+        TIERED | {TIERS: [FS | {"root_dir": 1}], "store_capacity_bytes": GIB},
+        "stands for .*root_dir",
+    ),
+    (
+        TIERED | {TIERS: [FS], "store_capacity_bytes": GIB, "disk_capacity_bytes": GIB},
+        "disk_capacity_bytes",
+    ),
     (TIERED | {TIERS: [{"type": "example", "custom_param": 67}]}, "'example'"),
     (TIERED | {TIERS: [{"type": "Mine", "module_path": "my.tier"}]}, "'Mine'"),
     (TIERED | {TIERS: [FS | {"module_path": "my.tier"}]}, "module_path .* plugins"),
@@ -287,6 +326,13 @@ def test_every_name_is_tried_here_and_shown_in_the_manual_if_umbp_renames_it():
     assert [name for name in meanings if f'"{name}"' not in tried] == []
     renamed = [name for name, one in meanings.items() if isinstance(one, Same)]
     assert [name for name in renamed if f"`{name}`" not in page] == []
+
+
+def test_the_log_shows_only_a_url_that_cannot_hold_a_password():
+    def shown(url):
+        return own_options(CPU | in_store(url)).shown_options["store_url"]
+
+    assert (shown("s3://kv/a"), shown("redis://me:hush@kv")) == ("s3://kv/a", "hidden")
 
 
 def test_a_node_has_vllms_address_of_the_host(monkeypatch):

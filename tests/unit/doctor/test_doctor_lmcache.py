@@ -64,7 +64,8 @@ def complaints(tmp_path):
         ("max_local_disk_size", "set disk_capacity_bytes"),
         ("local_disk", "set disk_path"),
         ("chunk_size", "set nothing"),
-        ("remote_url", "use sticky routing"),
+        ("remote_url", "set store_url to a shared folder or an S3 bucket"),
+        ("enable_p2p", "use sticky routing"),
         ("pd_role", "run NixlConnector"),
     ],
 )

@@ -35,8 +35,12 @@ REPLACEMENTS: Final = {
     "enable_kv_events": "give vLLM --kv-events-config",
     "pre_caching_hash_algorithm": "give vLLM --prefix-caching-hash-algo",
     "max_offload_tokens skip_save": "send max_offload_tokens in a request's kv_transfer_params",
-    "remote_url enable_p2p p2p_* enable_controller controller_*": (
-        "use sticky routing, or backend distributed with RDMA"
+    "remote_url": (
+        "set store_url to a shared folder or an S3 bucket, and store_capacity_bytes, as umbp has "
+        "no other kind of store"
+    ),
+    "enable_p2p p2p_* enable_controller controller_*": (
+        "use sticky routing, store_url, or backend distributed with RDMA"
     ),
     "enable_pd pd_* nixl_* transfer_channel": "run NixlConnector beside umbp",
     "enable_blending blend_* remote_serde use_gds gds_*": "set nothing, as umbp lacks this feature",
@@ -45,7 +49,10 @@ REPLACEMENTS: Final = {
 }
 """What to do in place of each group of LMCache's options, which may also begin with "lmcache."."""
 
-_OWN_OPTIONS: Final = ("total_capacity_bytes", "capacity_bytes", "disk_path", "backend", "address")
+_OWN_OPTIONS: Final = (
+    *("total_capacity_bytes", "capacity_bytes", "disk_path", "store_url"),
+    *("backend", "address"),
+)
 """The options of umbp with which a user who leaves LMCache begins."""
 
 

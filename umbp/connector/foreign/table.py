@@ -83,7 +83,7 @@ _CHUNKS: Final = Tuning("umbp stores vLLM's blocks one by one")
 _ADMISSION: Final = Tuning("option eviction_policy decides which KV stays")
 _ONLY_PREEMPTED: Final = Tuning("umbp stores all requests, and option lazy_offload does so later")
 _AT_START: Final = Tuning("umbp makes the pool while the engine starts")
-_DISK: Final = Tuning("umbp reads and writes its disk in its own way")
+_DISK: Final = Tuning("umbp reads and writes its disk or store in its own way")
 _EVENTS: Final = Tuning("umbp announces its blocks with their tokens, if KV events are on")
 _NODE: Final = Tuning("umbp sets up MORI's node itself")
 _DIRECT: Final = Lacking("copies between GPU and disk", "use options disk_path and its capacity")
@@ -150,11 +150,13 @@ TABLE: Final[Mapping[str, Meaning]] = {
     "cache_policy_module_path": _PLUGIN,
     **dict.fromkeys(("root_dir", "fs_backend", "fs_backend_module_path"), _DIRECT),
     **dict.fromkeys(("fs_index_size", "gds_max_io_threads"), _DIRECT),
-    f"{TIERS}.type": ByValue({"fs": None}, Lacking("tier but a local disk", "remove this tier")),
+    f"{TIERS}.type": ByValue(
+        {"fs": None}, Lacking("tier but a folder or an S3 bucket", "remove this tier")
+    ),
     f"{TIERS}.module_path": _PLUGIN,
-    f"{TIERS}.root_dir": Same("disk_path"),
+    f"{TIERS}.root_dir": Same("disk_path"),  # Or store_url: see translation.py.
     f"{TIERS}.access_mode": ByValue(
-        {"readwrite": None}, Lacking("disk that is only read or only written")
+        {"readwrite": None}, Lacking("tier that is only read or only written")
     ),
     f"{TIERS}.n_read_threads": _DISK,
     f"{TIERS}.n_write_threads": _DISK,

@@ -27,6 +27,7 @@ from umbp.connector.foreign.table import (
     Tuning,
     times,
 )
+from umbp.connector.foreign.tiers import folder_tier, folder_url, shown_url
 from umbp.errors import ConfigError
 from umbp.options import format_size, parse_option, show_value
 from umbp.utils.values import parse_size
@@ -36,6 +37,8 @@ FOREIGN_NAMES: Final = frozenset(name.partition(".")[0] for name in TABLE)
 
 _DISK_BYTES: Final = 100 << 30
 """What ``SimpleCPUOffloadConnector`` takes on the disk for each rank by default."""
+
+_ROOT_DIR: Final = f"{TIERS}.root_dir"
 
 _MORI_LOW_WATERMARK: Final = 0.7
 """The low watermark that vLLM's connector uses if only the high watermark is given."""
@@ -72,7 +75,9 @@ class Translation:
     @property
     def shown_options(self) -> dict[str, Any]:
         """The options as umbp may print them."""
-        return {name: one if name in self.known else "hidden" for name, one in self.options.items()}
+        url = self.options.get("store_url")
+        known = self.known - {"store_url"} if url and not shown_url(url) else self.known
+        return {name: one if name in known else "hidden" for name, one in self.options.items()}
 
     @property
     def advised_options(self) -> dict[str, Any]:
@@ -106,7 +111,7 @@ def translate(
     result = Translation({name: raw[name] for name in raw if name not in names}, bool(names))
     result.known = _declared_by_umbp(types)
     foreign = {name: raw[name] for name in raw if name in names and raw[name] is not None}
-    foreign |= _disk_tier(foreign.pop(TIERS, []))
+    foreign |= folder_tier(foreign.pop(TIERS, []))
     if "cpu_bytes_to_use_per_rank" in foreign:
         foreign.pop("cpu_bytes_to_use", None)  # As in vLLM.
     meanings = {name: _meaning(name, value) for name, value in foreign.items()}
@@ -115,6 +120,8 @@ def translate(
         meanings |= _sizes_of_host(result, foreign, rank_count)
     if backend == "memory" or is_shared:
         meanings |= _huge_pages_if_free(result, meanings)
+        if _ROOT_DIR in foreign:
+            meanings[_ROOT_DIR] = _meaning_of_folder(result, is_shared=is_shared)
     for name, meaning in meanings.items():
         if isinstance(meaning, Lacking):
             # A tier's settings may hold credentials.
@@ -164,6 +171,27 @@ def _sizes_of_host(
     return meanings
 
 
+def _meaning_of_folder(result: Translation, *, is_shared: bool) -> Meaning:
+    """Returns whether an ``fs`` tier is the store or the disk. For a disk, it adds a warning.
+
+    Only the store's capacity makes it a store. No default fits a whole fleet, and as a disk, the
+    folder keeps the KV that earlier releases have written there.
+    """
+    options = result.options
+    if options.get("store_url"):
+        return Tuning("option store_url names the store")
+    if options.get("store_capacity_bytes") is not None:
+        options.pop("store_url", None)
+        return Same("store_url", folder_url)
+    if not options.get("disk_path"):
+        holder = "the pool of one host" if is_shared else "one engine"
+        what = f'engines can share vLLM\'s tier "fs", but it becomes a disk that {holder} holds'
+        instead = " in place of disk_capacity_bytes" * ("disk_capacity_bytes" in options)
+        advice = f"to share the folder as a store, set option store_capacity_bytes{instead}"
+        result.differences.append(Difference(what, advice))
+    return TABLE[_ROOT_DIR]
+
+
 def _huge_pages_if_free(
     result: Translation, meanings: Mapping[str, Meaning | None]
 ) -> dict[str, Meaning]:
@@ -187,23 +215,6 @@ def _declared_by_umbp(types: tuple[type, ...]) -> frozenset[str]:
     """
     bases = [base for one in types for base in one.__mro__ if base.__module__.startswith("umbp.")]
     return frozenset(name for base in bases if attrs.has(base) for name in attrs.fields_dict(base))
-
-
-def _disk_tier(tiers: Any) -> dict[str, Any]:
-    """Returns the settings of the disk in vLLM's ``secondary_tiers``, as ``secondary_tiers.KEY``.
-
-    If a tier is no disk, returns only its type. Raises ``ConfigError`` for several disks.
-    """
-    if not isinstance(tiers, list) or not all(isinstance(one, Mapping) for one in tiers):
-        raise ConfigError(f"option {TIERS} is not a list of objects; write it as vLLM takes it")
-    others = [one for one in tiers if one.get("type") != "fs"]
-    if others:
-        return {f"{TIERS}.type": others[0].get("type")}
-    if len(tiers) > 1:
-        raise ConfigError(f"option {TIERS} lists {len(tiers)} disks, but umbp has one; keep one")
-    if tiers and not tiers[0].get("root_dir"):
-        raise ConfigError(f"option {TIERS} has a disk without root_dir; set it to a directory")
-    return {f"{TIERS}.{key}": value for one in tiers for key, value in one.items()}
 
 
 def _meaning(name: str, value: Any) -> Meaning | None:
