@@ -9,6 +9,7 @@ from umbp.connector.start.ranks import compare_ranks
 from umbp.errors import ConfigError
 
 DISK = {"disk_path": "/kv", "disk_capacity_bytes": "1GiB"}
+STORE = {"store_url": "file:///kv", "store_capacity_bytes": "1GiB"}
 OTHER = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both"}
 MODULE = {"kv_connector_module_path": "umbp.connector"}
 
@@ -29,6 +30,8 @@ def compare(first, second):
         (ours(key_namespace="a"), ours(), "no key_namespace", "key_namespace 'a'"),
         (ours(), ours(socket_dir="/s"), "socket_dir '/s'", "no socket_dir"),
         (ours(), ours(**DISK), "disk_capacity_bytes '1GiB', disk_path '/kv'", "no disk_capacity"),
+        (ours(**DISK), ours(**STORE), "store_url 'file:///kv'", "no store_url"),
+        (ours(**STORE), ours(**STORE | {"store_url": "/b"}), "store_url '/b'", "store_url 'file:"),
         (
             among_several(ours(dedup_tp_replicated_kv=True)),
             among_several(ours(dedup_tp_replicated_kv=False)),
@@ -47,6 +50,7 @@ def test_the_line_names_the_rank_the_value_and_the_fix(first, second, has, first
     ("first", "second"),
     [
         (None, OTHER),
+        (ours(**STORE), ours(**STORE | {"store_url": "/kv/"})),
         (ours(), ours(backend="memory", key_namespace="") | MODULE),
         (ours(total_capacity_bytes="1GiB"), ours(capacity_bytes="2GiB", timeout_ms=5)),
         (ours(**DISK), ours(disk_path="/other", disk_capacity_bytes="2GiB", report_dir="/r")),

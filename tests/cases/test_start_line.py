@@ -63,6 +63,8 @@ def lasting_warnings(folder, caplog, options, *, engines=1, role="kv_both"):
     }
     if "disk_capacity_bytes" in options:
         options["disk_path"] = str(folder / "disk")
+    if "store_capacity_bytes" in options:
+        options["store_url"] = str(folder / "store")
     engine = Engine(folder, blocks=8192, role=role, options=options)
     config = engine.vllm_config()
     config.parallel_config.data_parallel_size_local = engines
@@ -87,6 +89,9 @@ SHARED = {"backend": "shared"}
         (SHARED | {"capacity_bytes": 1, "lazy_offload": True}, 1, ""),
         (LRU | {"total_capacity_bytes": 0.5, "disk_capacity_bytes": 1}, 1, "disk_capacity_bytes"),
         (LRU | {"total_capacity_bytes": 0.5, "disk_capacity_bytes": 1.5}, 2, ""),
+        (LRU | {"total_capacity_bytes": 0.5, "store_capacity_bytes": 1}, 1, "store_capacity_bytes"),
+        (SHARED | {"capacity_bytes": 1, "store_capacity_bytes": 1.5}, 2, "store_capacity_bytes"),
+        (SHARED | {"capacity_bytes": 1, "store_capacity_bytes": 8}, 2, ""),
         # This pool becomes exclusive.
         ({"total_capacity_bytes": 0.5, "disk_capacity_bytes": 1}, 1, ""),
     ],

@@ -93,6 +93,23 @@ def shared(
             " Default: 1GiB/s, and a budget of three times the volume's size a day.",
         ),
     ] = None,
+    store_url: Annotated[
+        str,
+        typer.Option(
+            metavar="URL",
+            help="Where hosts share KV, in place of a disk: file:///folder or s3://bucket/prefix."
+            " Only the server needs the volume, or AWS's variables.",
+        ),
+    ] = "",
+    store_capacity_bytes: Annotated[
+        int | None,
+        typer.Option(
+            parser=parse_size,
+            metavar="SIZE",
+            help="Space for the KV of all hosts and models in the store. Required with"
+            " --store-url.",
+        ),
+    ] = None,
     use_hugepages: _HugePages = False,
 ) -> int:
     """Run umbp's own server for the engines of this host (backend shared).
@@ -108,6 +125,8 @@ def shared(
         "disk_path": disk_path,
         "disk_capacity_bytes": disk_capacity_bytes,
         "disk_write_bytes_per_s": disk_write_bytes_per_s,
+        "store_url": store_url,
+        "store_capacity_bytes": store_capacity_bytes,
         "use_hugepages": use_hugepages,
     }
     return serve_shared(address, {name: one for name, one in given.items() if one is not None})

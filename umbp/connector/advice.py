@@ -87,9 +87,9 @@ def has_random_hashes(algorithm: str, environment: Mapping[str, str]) -> bool:
 
 
 def writes_until_shutdown(backend: Any, options: Any) -> bool:
-    """Returns whether the backend has a disk whose writes may end when the engine does.
+    """Returns whether the backend has a disk or a store whose writes may end with the engine.
 
-    They do not if a server that the engine does not start has the disk.
+    They do not if a server that the engine does not start has that tier.
     """
     return bool(backend.has_disk(options) and getattr(options, "starts_server", True))
 
@@ -123,7 +123,8 @@ def _shutdown(launch: Launch) -> Advice | None:
     if not (launch.is_server and launch.has_disk) or launch.has_shutdown_timeout or has_grace:
         return None
     return Advice(
-        "vLLM will kill this engine at shutdown, before umbp has written its last blocks to disk",
+        "vLLM will kill this engine at shutdown, before umbp has written its last blocks to the "
+        "disk or the store",
         "set --shutdown-timeout 10, or longer if requests must finish",
     )
 
@@ -232,10 +233,13 @@ def _data_parallelism(launch: Launch) -> Advice | None:
     fix = f"{goal}, set kv_connector_extra_config to {json.dumps(options, default=str)}"
     if removal:
         fix += f", and delete the engines' old KV with {removal}"
+    loss = "recompute that KV"
+    if options.get("store_url"):
+        loss = "read that KV from the store, or recompute it"
     return Advice(
         f"each of the {count} data-parallel engines on this host has a pool of its own, and vLLM's "
         f"balancer ignores KV: only about 1 turn in {count} reaches the engine that has the turn "
-        "before it, and the others recompute that KV",
+        f"before it, and the others {loss}",
         fix,
     )
 

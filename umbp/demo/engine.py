@@ -49,6 +49,9 @@ def connector_options(backend: str, given: Mapping[str, Any]) -> dict[str, Any]:
     """Returns ``kv_connector_extra_config``: the options in ``given`` and defaults for the demo."""
     # On a busy machine, a lookup must not time out.
     options: dict[str, Any] = {"backend": backend, "lookup_timeout_ms": 5000, **given}
+    if options.get("store_url"):
+        # On a GPU, so small a model prefills faster than most stores read.
+        options.setdefault("disk_restore", "always")
     options_type = find_backend(backend).options_type
     backend_options = attrs.fields_dict(options_type)
     if "total_capacity_bytes" in backend_options and "capacity_bytes" not in options:

@@ -30,6 +30,8 @@ RESTORED: Final = "restored"
 
 _SETTLE_TIMEOUT_S: Final = 60.0
 _WARM_UP_TOKENS: Final = 64
+_TIERS: Final = {"disk_path": "disk", "store_url": "the store"}
+"""The options with which KV outlasts an engine, and where it then is."""
 
 
 @attrs.frozen(kw_only=True)
@@ -82,7 +84,7 @@ def run_demo(settings: DemoSettings) -> int:
 
     def demonstrate(console: "Console") -> None:
         folder = model.provide(settings.model_directory, console)
-        has_disk = "disk_path" in connector_options
+        tier = next((one for name, one in _TIERS.items() if connector_options.get(name)), "")
 
         def start() -> engine.DemoEngine:
             with step(console, f"starting vLLM with umbp, backend {options.backend}"):
@@ -90,7 +92,7 @@ def run_demo(settings: DemoSettings) -> int:
 
         started = start()
         try:
-            if has_disk and not started.drop_prefix_cache(reset_connector=True):
+            if tier and not started.drop_prefix_cache(reset_connector=True):
                 raise RunFailed("umbp did not forget what earlier engines have stored")
             runs = _three_runs(started, settings, console)
             failure = failed_condition(runs)
@@ -111,8 +113,8 @@ def run_demo(settings: DemoSettings) -> int:
             started.close()
         if failure is not None:
             raise RunFailed(failure)
-        if has_disk:
-            _restore_from_disk(start(), settings, runs[-1], console)
+        if tier:
+            _restore_from(tier, start(), settings, runs[-1], console)
 
     try:
         run_with_log("demo", demonstrate, keep=settings.keep_logs)
@@ -122,21 +124,21 @@ def run_demo(settings: DemoSettings) -> int:
     return 0
 
 
-def _restore_from_disk(
-    started: engine.DemoEngine, settings: DemoSettings, expected: Run, console: "Console"
+def _restore_from(
+    tier: str, started: engine.DemoEngine, settings: DemoSettings, expected: Run, console: "Console"
 ) -> None:
     """Answers the prompt with a new engine, and compares the result with an earlier run."""
     try:
-        with step(console, "run: restored from disk by a new engine"):
+        with step(console, f"run: restored from {tier} by a new engine"):
             prompt = settings.model.prompt(settings.prompt_tokens, started)
-            found = _run("from disk", started, prompt, settings.max_tokens).request
+            found = _run(f"from {tier}", started, prompt, settings.max_tokens).request
     finally:
         started.close()
     if found.external_token_count != expected.request.external_token_count:
-        raise RunFailed(f"the new engine restored {found.external_token_count} tokens from disk")
+        raise RunFailed(f"the new engine restored {found.external_token_count} tokens from {tier}")
     if found.answer_token_ids != expected.request.answer_token_ids:
         raise RunFailed("the new engine gave a different answer")
-    console.print("A new engine restored the prompt from disk, with the same answer.")
+    console.print(f"A new engine restored the prompt from {tier}, with the same answer.")
 
 
 def _three_runs(

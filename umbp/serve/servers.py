@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 def serve_shared(address: str, raw: Mapping[str, Any]) -> int:
     """Runs umbp's own server. ``raw`` has its flags, under the names of options."""
+    from umbp.backends.cache.store.url import StoreUrl
     from umbp.backends.sharing.address import parse_address
     from umbp.backends.sharing.options import SharedOptions
     from umbp.backends.sharing.server import PoolServer, logging_to_stderr
@@ -40,12 +41,14 @@ def serve_shared(address: str, raw: Mapping[str, Any]) -> int:
         (options,) = parse_options({"address": address, **raw}, SharedOptions)
         settings = options.own_settings()
         settings.require_plausible()
+        if settings.store_url:
+            StoreUrl.parse(settings.store_url).check()
         _require_possible(
             parsed,
             raw["capacity_bytes"],
             is_huge=raw["use_hugepages"],
             is_mapped=True,
-            has_disk=bool(raw["disk_path"]),
+            has_disk=bool(settings.below),
         )
 
     def run() -> int:
@@ -202,5 +205,6 @@ def _naming_flags() -> Iterator[None]:
     try:
         yield
     except ConfigError as error:
-        text = re.sub(r"option (\w+)", lambda name: f"--{name[1].replace('_', '-')}", str(error))
+        names = r"options? (\w+)|\b(disk_path|store_url)\b"
+        text = re.sub(names, lambda one: f"--{(one[1] or one[2]).replace('_', '-')}", str(error))
         raise type(error)(text) from error

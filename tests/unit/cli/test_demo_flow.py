@@ -35,6 +35,7 @@ class FakeEngine:
     runs: int = 0
     max_tokens: int = 0
     closed: bool = False
+    has_reset: bool = False
     counts: dict[str, int] = attrs.field(factory=lambda: {"bytes_stored": 0, "bytes_loaded": 0})
 
     def encode_chat(self, messages: Sequence[Mapping[str, str]]) -> list[int]:
@@ -63,7 +64,8 @@ class FakeEngine:
     def settle(self, timeout_s: float) -> bool:
         return "busy" not in self.faults
 
-    def drop_prefix_cache(self) -> bool:
+    def drop_prefix_cache(self, *, reset_connector: bool = False) -> bool:
+        self.has_reset |= reset_connector
         if "kept" not in self.faults:
             self.local = False
         return "pinned" not in self.faults
@@ -186,6 +188,14 @@ def test_options_reach_the_connector(stage: Stage) -> None:
     assert options["lookup_timeout_ms"] == 7
     assert options["key_namespace"] == "n"
     assert options["total_capacity_bytes"] == 1 << 30
+
+
+def test_a_store_is_reset_first_and_must_serve_a_new_engine(stage, tmp_path, capfd):
+    options = [f"--option=store_url={tmp_path}", "--option=store_capacity_bytes=1GiB"]
+    assert stage.run(*options) == 1  # A made-up engine finds nothing of the one before it.
+    assert "the new engine restored 0 tokens from the store" in capfd.readouterr().err
+    assert [one.has_reset for one in stage.engines] == [True, False]
+    assert stage.engines[1].options["disk_restore"] == "always"
 
 
 @pytest.mark.parametrize("name", ["total_capacity_bytes", "capacity_bytes"])

@@ -201,6 +201,7 @@ def test_a_server_without_a_disk_says_that_it_adds_no_room(host, capsys, monkeyp
     assert said("shared")
     assert said("standalone")
     assert not said("shared", f"--disk-path={host.root}/kv", "--disk-capacity-bytes=1GiB")
+    assert not said("shared", f"--store-url={host.root}/kv", "--store-capacity-bytes=1GiB")
 
 
 def test_so_does_umbp_size(host, capsys):

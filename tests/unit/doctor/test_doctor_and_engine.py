@@ -63,6 +63,7 @@ def several(inner, **extra):
     }
 
 
+STORE = {"store_url": "~/new", "store_capacity_bytes": "1GiB"}
 OUR_MODULE = {"kv_connector_module_path": "umbp.connector"}
 GOOD = [
     umbp(),
@@ -124,6 +125,7 @@ CASES = [
     (disk("~/new"), {"prefix_caching_hash_algo": "xxhash"}, None),
     (umbp(), {"pipeline-parallel-size": 2}, None),
     (shared(), {"prefix_caching_hash_algo": "xxhash"}, "PYTHONHASHSEED"),
+    (umbp(**STORE), {"prefix_caching_hash_algo": "xxhash"}, "PYTHONHASHSEED"),
     (
         umbp(),
         {"tensor-parallel-size": 2, "distributed-executor-backend": "external_launcher"},
@@ -292,6 +294,7 @@ WARNINGS = [
     (disk("~/new"), GRACE, {}, []),
     (disk("~/new"), {}, {"VLLM_WORKER_SHUTDOWN_TIMEOUT_SECONDS": "30"}, []),
     (disk("~/new"), {}, {}, ["shutdown"]),
+    (umbp(**STORE), {}, {}, ["shutdown"]),
     (disk("~/new"), {"shutdown_timeout": "0"}, {}, ["shutdown"]),
     (several(disk("~/new")), {}, {}, ["shutdown"]),
     (several(umbp(keep_load_failure_policy=True)), {}, {}, []),
@@ -359,6 +362,7 @@ def test_a_shared_pool_is_not_advised_where_it_cannot_work_or_may_not_help(home,
             disk("~/new")[EXTRA],
             {"capacity_bytes": "192MiB", "disk_capacity_bytes": "3GiB"},
         ),
+        ({"total_capacity_bytes": "64MiB", **STORE}, {"capacity_bytes": "192MiB", **STORE}),
     ],
 )
 def test_the_advised_options_keep_the_size_and_end_the_warning(
@@ -369,6 +373,7 @@ def test_the_advised_options_keep_the_size_and_end_the_warning(
     advised = json.loads(line[line.index("{") : line.index("}") + 1])
     path = {"disk_path": f"{home}/new"} if "disk_path" in options else {}
     assert advised == {"backend": "shared", **expected, **path}
+    assert ("read that KV from the store" in line) == ("store_url" in options)
     assert (f"umbp disk {home}/new/umbp-uid{os.geteuid()} --remove" in line) == bool(path)
     file = write(home, umbp() | {EXTRA: advised}, flags)
     assert of_the_engine(parser, file, caplog) == set()

@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Tells an engine with backend ``shared`` why it starts a pool beside those of its host.
 
-Without option ``address``, each namespace and each disk has a server of its own. So one unequal
-setting doubles the memory in use. Engines leave their manifest beside their server's socket.
+Without option ``address``, each namespace and each disk or store has a server of its own. So one
+unequal setting doubles the memory in use. Engines leave their manifest beside their socket.
 """
 
 import contextlib
@@ -136,9 +136,11 @@ class OwnPool:
     def _differences(
         self, address: Address, theirs: PoolSettings, ours: PoolSettings
     ) -> dict[str, tuple[str, str]] | None:
-        disks = differences({"disk_path": ours.disk_path}, {"disk_path": theirs.disk_path})
+        tiers = differences(
+            *({"disk_path": one.disk_path, "store_url": one.store_url} for one in (ours, theirs))
+        )
         try:
             manifest = json.loads(address.beside(_MANIFEST).read_bytes())["manifest"]
         except (OSError, ValueError, LookupError, TypeError):
-            return disks or None
-        return disks | differences(*comparable(self._manifest, manifest))
+            return tiers or None
+        return tiers | differences(*comparable(self._manifest, manifest))

@@ -168,8 +168,8 @@ class ConnectorOptions:
     )
     disk_restore: str = option(
         "auto",
-        help="With `auto`, vLLM prefills a prompt if reading its KV from disk would raise its "
-        "TTFT. With `always`, umbp restores all KV that the disk has, to save GPU time.",
+        help="With `auto`, vLLM prefills a prompt if reading its KV from the disk or the store "
+        "would raise its TTFT. With `always`, umbp restores all their KV, to save GPU time.",
         choices=("auto", "always"),
     )
 

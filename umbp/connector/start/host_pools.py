@@ -11,9 +11,11 @@ from umbp.backends.base import HostSite, PoolSite
 from umbp.backends.host import limits, rocm
 from umbp.backends.host.amd_driver import AmdDriver, Registrations, amd_driver, gpu_table_bytes
 from umbp.backends.host.options import PoolOptions
+from umbp.backends.memory import MemoryOptions
 from umbp.backends.mori.server.facts import ServerFacts
 from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.backends.sharing.options import SharedOptions
+from umbp.backends.sharing.settings import PoolSettings
 from umbp.connector.advice import Advice
 from umbp.connector.start.config import ConnectorConfig, planned_pools
 from umbp.connector.vllm_compat import gpu_memory, group_kind
@@ -185,10 +187,17 @@ def warn_of_gpu_tables(options: Any, vllm_config: Any) -> None:
         logger.warning("%s", danger)
 
 
+def has_store(options: Any) -> bool:
+    """Returns whether a store lies below the pool, from the options of any backend."""
+    if isinstance(options, SharedOptions):
+        options = options.server_settings()
+    return isinstance(options, MemoryOptions | PoolSettings) and bool(options.store_url)
+
+
 def small_lasting_pool(
     config: ConnectorConfig, vllm_config: Any, kv_cache_config: Any, gpu_bytes: int
 ) -> Advice | None:
-    """Returns advice if a shared pool or a disk is no larger than its engines' GPU KV caches.
+    """Returns advice if a shared pool, a disk or a store is no larger than its engines' KV caches.
 
     ``gpu_bytes`` is what one engine's KV cache would take in a pool. There is no advice if the GPU
     also keeps states or windows, because a pool gets only some of them.
@@ -204,7 +213,9 @@ def small_lasting_pool(
     if not 0 < size_bytes <= engines * gpu_bytes or gpu_memory.is_integrated(vllm_config):
         return None
     what, name = "the pool holds", "capacity_bytes"
-    if backend.has_disk(options):
+    if has_store(options):
+        what, name = "the pool and its store hold", "store_capacity_bytes"
+    elif backend.has_disk(options):
         what, name = "the pool and its disk hold", "disk_capacity_bytes"
     caches = f"the KV caches of {engines} engines" if engines > 1 else "this engine's KV cache"
     return Advice(

@@ -12,6 +12,7 @@ from umbp.backends.base import Backend
 from umbp.backends.registry import find_backend
 from umbp.connector.start.bound_pools import warn_of_bound_workers
 from umbp.connector.start.config import ConnectorConfig
+from umbp.connector.start.host_pools import has_store
 from umbp.connector.start.support import (
     check_supported,
     refuse_random_hashes,
@@ -47,6 +48,7 @@ def check_engine(
         warn_of_bound_workers(config.backend_options, site, vllm_config.parallel_config)
     name, is_lasting = config.options.backend, config.backend.is_lasting(config.backend_options)
     refuse_sleep_mode(vllm_config, name, config.backend, is_lasting=is_lasting)
-    refuse_random_hashes(vllm_config, is_shared=config.backend.pool_in_server)
+    is_shared = config.backend.pool_in_server or has_store(config.backend_options)
+    refuse_random_hashes(vllm_config, is_shared=is_shared)
     refuse_weight_updates(vllm_config, name, is_shared=is_lasting)
     return config

@@ -13,6 +13,7 @@ from typing import Final
 
 import attrs
 
+from umbp.connector.foreign.tiers import shown_url
 from umbp.connector.foreign.translation import Translation
 from umbp.connector.start.config import ConnectorOptions, own_options, read_options
 from umbp.connector.vllm_compat.listed import Listed, listed_connectors
@@ -97,5 +98,8 @@ def _compare_options(rank: int, of_rank: Translation, of_first: Translation) -> 
             given = sorted((own.keys() | first.keys()) - common.keys())
             names = [name for name in given if own.get(name) != first.get(name)]
             raise ConfigError(f"{contrast(names)}, so only one of them {effect}; {_FIX}")
+    # The scheduler's resets reach only the store of its own options.
+    if shown_url(own.get("store_url")) != shown_url(first.get("store_url")):
+        raise ConfigError(f"{contrast(['store_url'])}; {_FIX}")
     if names := [name for name in differing if name not in _OF_EACH_HOST]:
         logger.warning("%s; the scheduler follows rank 0, so %s", contrast(names), _FIX)

@@ -106,7 +106,7 @@ def _failure_policy(vllm_config: Any) -> str:
 
 
 def refuse_random_hashes(vllm_config: Any, *, is_shared: bool) -> None:
-    """Refuses a shared pool if each vLLM process hashes blocks with its own random seed."""
+    """Refuses a shared pool or a store if each vLLM process hashes blocks with its own seed."""
     algorithm = str(vllm_config.cache_config.prefix_caching_hash_algo)
     if is_shared and has_random_hashes(algorithm, os.environ):
         raise ConfigError(
@@ -139,8 +139,8 @@ def refuse_sleep_mode(
     if is_lasting or not backend.follows_sleep_mode:
         raise ConfigError(
             f"enable_sleep_mode is set, and backend {backend_name!r} does not support it; start "
-            'without --enable-sleep-mode, or set option backend to "memory" (without disk_path)'
-            + if_mori_runs(' or "embedded"')
+            'without --enable-sleep-mode, or set option backend to "memory" (without disk_path '
+            "or store_url)" + if_mori_runs(' or "embedded"')
         )
 
 
@@ -154,8 +154,8 @@ def refuse_weight_updates(vllm_config: Any, backend_name: str, *, is_shared: boo
         raise ConfigError(
             "weight_transfer_config is set, so this engine's weights may change, but engines with "
             f"other weights may use the pool of backend {backend_name!r}, now or later; remove "
-            'weight_transfer_config, or set option backend to "memory" (without disk_path)'
-            + if_mori_runs(' or "embedded"')
+            'weight_transfer_config, or set option backend to "memory" (without disk_path '
+            "or store_url)" + if_mori_runs(' or "embedded"')
         )
 
 

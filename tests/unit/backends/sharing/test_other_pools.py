@@ -62,6 +62,7 @@ def start(host, caplog, monkeypatch):
         ),
         ({"weights": {"norm": "2"}}, {}, "differs in weights.norm"),
         ({}, {"disk_path": "/kv", "disk_capacity_bytes": GIB}, 'disk_path ("/kv" here, "" there)'),
+        ({}, {"store_url": "file:///kv", "store_capacity_bytes": GIB}, 'store_url ("file:///kv"'),
     ],
 )
 def test_the_setting_that_differs_is_named(start, changes, options, words):

@@ -101,6 +101,9 @@ def test_the_command_takes_its_memory_at_once_and_outlives_its_engines(host):
         (["--capacity-bytes=0"], "--capacity-bytes is 0"),
         (["--capacity-bytes=1024TiB"], "in all; set it to at most"),
         (["--disk-path=/kv"], "--disk-path is '/kv' and needs --disk-capacity-bytes"),
+        (["--store-url=/kv"], "--store-url needs --store-capacity-bytes"),
+        (["--store-capacity-bytes=1GiB"], "--store-capacity-bytes is 1 GiB and needs --store-url"),
+        (["--store-url=/kv", "--disk-path=/kv"], "--store-url and --disk-path are both set"),
         (["--address=pool"], "--address is unusable, expected unix:///"),
         (["--disk-write-bytes-per-s=0GiB/s"], "--disk-write-bytes-per-s is 0, expected at least 1"),
         (["--capacity-bytes=4GiB/s"], "Invalid value for '--capacity-bytes'"),
@@ -109,6 +112,13 @@ def test_the_command_takes_its_memory_at_once_and_outlives_its_engines(host):
 def test_a_wrong_flag_gets_one_line_and_leaves_nothing(host, capsys, flags, problem):
     usual = [f"--address={host.address}", "--capacity-bytes=1MiB"]
     assert problem in usage_error(capsys, "serve", "shared", *usual, *flags)
+    assert not list(host.folder.iterdir())
+
+
+def test_a_bucket_without_its_library_is_a_wrong_flag(host, capsys, monkeypatch):
+    monkeypatch.setitem(sys.modules, "obstore", None)
+    flags = ["--capacity-bytes=1MiB", "--store-url=s3://kv", "--store-capacity-bytes=1GiB"]
+    assert "extra s3" in usage_error(capsys, "serve", "shared", f"--address={host.address}", *flags)
     assert not list(host.folder.iterdir())
 
 
