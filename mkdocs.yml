@@ -63,6 +63,7 @@ nav:
   - Deploy:
       - recipes.md
       - deploy.md
+      - store.md
       - hosts.md
       - mori.md
       - security.md

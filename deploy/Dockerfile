@@ -1,7 +1,7 @@
 # syntax=docker/dockerfile:1
 # SPDX-License-Identifier: Apache-2.0
 #
-# vLLM's official image with umbp. Build it in the project's folder:
+# vLLM's official image with umbp, and its extra for an S3 store. Build it in the project's folder:
 #
 #     docker build -f deploy/Dockerfile -t vllm-umbp:0.36.0 .
 #
@@ -26,5 +26,6 @@ RUN uv build --wheel --out-dir /wheel
 FROM ${VLLM_IMAGE}
 # The machine that builds may have no GPU and little memory, so the doctor checks a small pool.
 RUN --mount=type=bind,from=wheel,source=/wheel,target=/wheel \
-    uv pip install --system --no-cache /wheel/*.whl \
+    set -- /wheel/*.whl \
+    && uv pip install --system --no-cache "${1}[s3]" \
     && umbp doctor --config '{"backend": "memory", "total_capacity_bytes": "256MiB"}'

@@ -32,7 +32,7 @@ spec:
       # The server needs no GPU, so Kubernetes does not add this toleration by itself.
       tolerations:
         - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
-      # With a disk, the server writes its last blocks for up to 10 s.
+      # With a disk or a store, the server writes its last blocks for up to 10 s.
       terminationGracePeriodSeconds: 30
       # The engines' user in kubernetes.yaml.
       securityContext: {runAsUser: 2000, runAsGroup: 0, seccompProfile: {type: RuntimeDefault}}
@@ -54,6 +54,8 @@ spec:
             # AMD's driver counts the pool once for each process that maps all of it. Eight can have
             # 343 GiB of a node's 3 TB, unless the node boots with amdgpu.no_system_mem_limit=1.
             - --capacity-bytes=320GiB
+            # To share KV between nodes, add --store-url and --store-capacity-bytes, and give this
+            # container the credentials of kubernetes-store.yaml. The engines need none.
             # For huge pages, boot the node with "hugepagesz=2M hugepages=163840", and turn on the
             # three lines that name them. Engines' pods need none. If the node's /proc/mounts shows
             # memory_hugetlb_accounting, as with systemd 259, the limit of memory must stay as it is.

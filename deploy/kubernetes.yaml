@@ -13,8 +13,8 @@ metadata:
   name: qwen3-8b
   labels: {app.kubernetes.io/name: vllm, app.kubernetes.io/instance: qwen3-8b}
 spec:
-  # Pods share no KV, except with kubernetes-shared.yaml. Before you raise this, read the comment on
-  # sessionAffinity below.
+  # Pods share no KV, except with kubernetes-shared.yaml or kubernetes-store.yaml. Before you raise
+  # this, read the comment on sessionAffinity below.
   replicas: 1
   # With the default policy, a pod that was never ready would keep its wrong image or options.
   # An update still replaces one pod after the other.

@@ -20,7 +20,8 @@ BACKENDS: Final = ("memory", "shared", "embedded", "standalone", "distributed")
 _WITHOUT_MORI: Final = {"memory", "shared"}
 _FIRST: Final = (
     *("backend", "master_address", "trust_network", "total_capacity_bytes", "capacity_bytes"),
-    *("address", "disk_path", "disk_capacity_bytes", "lost_prefix_wait_percent"),
+    *("address", "disk_path", "disk_capacity_bytes", "store_url", "store_capacity_bytes"),
+    "lost_prefix_wait_percent",
 )
 """Most users need only these, so they lead their tables."""
 _LAST: Final = (
@@ -76,7 +77,7 @@ def options_page() -> str:
     }
     of_mori = [row for row in rows if not owners[row.name].keys() & _WITHOUT_MORI]
     tables = {
-        "Pool and disk": option_table((row for row in rows if row not in of_mori), backends),
+        "Pool, disk and store": option_table((row for row in rows if row not in of_mori), backends),
         "Connector": option_table(sorted(option_rows(ConnectorOptions), key=_place)),
         "Only for MORI's backends": option_table(of_mori, backends),
     }

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The commands of docs/quickstart.md, recipes.md and mori.md restore a prompt, as the pages say.
+"""The commands of docs/quickstart.md, recipes.md, store.md and mori.md restore a prompt.
 
 Only the model, the sizes, the ports and the home folder differ from the pages.
 """
@@ -27,9 +27,9 @@ hub = pytest.importorskip("huggingface_hub.constants")
 pytestmark = [pytest.mark.network, pytest.mark.xslow, pytest.mark.e2e]
 
 ROOT = Path(__file__).parents[2]
-PAGE, RECIPES, MORI = (
+PAGE, RECIPES, STORE, MORI = (
     (ROOT / "docs" / name).read_text(encoding="utf-8")
-    for name in ("quickstart.md", "recipes.md", "mori.md")
+    for name in ("quickstart.md", "recipes.md", "store.md", "mori.md")
 )
 ASK = re.search(r"^    ask\(\) .*?^    }\n", RECIPES, re.M | re.S)[0]
 COPIED = r"^vllm:umbp_(re)?stored_tokens_total\S* [1-9]"
@@ -123,6 +123,27 @@ def test_the_second_engine_restores_what_the_first_has_stored(tmp_path):
     shown = [int(one) for one in re.findall(r'^    "cached_tokens":(\d+)', RECIPES, re.M)]
     assert shown[0] == 0 < shown[1]
     assert found == pytest.approx(shown, rel=0.1)
+
+
+def test_the_second_replica_restores_from_the_store_until_a_reset(tmp_path):
+    page = STORE.replace("/mnt/kv", f"{tmp_path}/kv")
+    serve, ports = example(r"^    vllm (serve .*?)\n\n", page), {}
+    proof = example(r"^(    a\$ ask .*?\n)\n", page)
+    with contextlib.ExitStack() as servers:
+        for host in "ab":
+            ports[host] = port = free_port()
+            servers.callback(stop, server := start(serve, port, tmp_path))
+            wait_until_ready(server, port)
+        commands = [
+            f"    {command.replace('8000', str(ports[host]))}\n"
+            for host, command in re.findall(r"^    (\w)\$ (.*)", proof, re.M)
+        ]
+        printed = shell(ASK + "".join(commands), tmp_path)
+        shell(f"{sys.executable} -m umbp {example(r'^    umbp (reset .*?)$', page)}", tmp_path)
+        printed += shell(ASK + commands[-1], tmp_path)
+    found, shown = (list(map(int, re.findall(r'":(\d+)', one))) for one in (printed, proof))
+    assert shown[0] == 0 < shown[1]
+    assert found == pytest.approx([*shown, 0], rel=0.1)
 
 
 @pytest.mark.mori

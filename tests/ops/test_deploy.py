@@ -34,6 +34,7 @@ DOCKERFILE: Final = (DEPLOY / "Dockerfile").read_text()
 MANIFESTS: Final = sorted(DEPLOY.glob("kubernetes*.yaml"))
 ENGINES: Final = (DEPLOY / "kubernetes.yaml").read_text()
 WORKLOAD, *SERVICES = yaml.safe_load_all(ENGINES)
+REPLICAS, ITS_SERVICE = yaml.safe_load_all((DEPLOY / "kubernetes-store.yaml").read_text())
 SERVICE: Final = (DEPLOY / "umbp-standalone.service").read_text()
 ALERT_TESTS: Final = Path(__file__).with_name("alerts_test.yml")
 
@@ -198,12 +199,26 @@ def test_prometheus_scrapes_the_port_of_the_engine():
     assert f"--port={annotations['prometheus.io/port']}" in container["args"]
 
 
-def test_engine_has_time_to_stop() -> None:
-    (pod,) = (one for one in pods() if one["containers"][0]["command"][0] == "vllm")
+@pytest.mark.parametrize("workload", [WORKLOAD, REPLICAS], ids=["pool", "store"])
+def test_engine_has_time_to_stop(workload) -> None:
+    pod = workload["spec"]["template"]["spec"]
     container = pod["containers"][0]
     leave_s = container["lifecycle"]["preStop"]["sleep"]["seconds"]
     (finish,) = (one for one in container["args"] if one.startswith("--shutdown-timeout="))
     assert leave_s + int(finish.partition("=")[2]) + 5 < pod["terminationGracePeriodSeconds"]
+
+
+def test_the_replicas_of_a_store_get_its_credentials_and_its_library():
+    template = REPLICAS["spec"]["template"]
+    (container,) = template["spec"]["containers"]
+    options = read_options(json.loads(container["args"][-1])["kv_connector_extra_config"])[2]
+    assert options.store_url.startswith("s3://")
+    (source,) = container["envFrom"]
+    steps = (DEPLOY / "kubernetes-store.yaml").read_text()
+    assert f"kubectl create secret generic {source['secretRef']['name']} " in steps
+    assert re.search(r"uv pip install .*\[s3\]", DOCKERFILE)
+    assert ITS_SERVICE["spec"]["selector"].items() <= template["metadata"]["labels"].items()
+    assert ITS_SERVICE["spec"]["sessionAffinity"] == "ClientIP"
 
 
 def server_pod(kind):

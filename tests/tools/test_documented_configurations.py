@@ -75,14 +75,14 @@ def test_no_page_shows_a_block_of_bare_options() -> None:
             assert "capacity_bytes" not in block or '"kv_connector"' in block, path.name
 
 
-def test_every_server_with_a_disk_gets_time_to_write_it() -> None:
+def test_every_server_with_a_disk_or_a_store_gets_time_to_write_it() -> None:
     found = {}
     for path in PAGES:
         text = path.read_text(encoding="utf-8").replace("\\\n", "")
         for command in re.findall(r"^    \S.* --kv-transfer-config (?:'[^']*'|.*)", text, re.M):
-            if "disk_path" in command:
+            if "disk_path" in command or "store_url" in command:
                 found[path.name, command] = "--shutdown-timeout" in command
-    assert {name for name, _ in found} == {"recipes.md"}
+    assert {name for name, _ in found} == {"recipes.md", "store.md"}
     assert [place for place, has_time in found.items() if not has_time] == []
 
 

@@ -23,7 +23,7 @@ MARGIN = 2
 
 SIZE = r"""[ =:"']+(\d+ ?[KMGT]i?B?|\d{7,})\b"""
 POOL = rf"(?<![\w-])(?:(?:total_)?capacity_bytes|--capacity-bytes|cpu_bytes_to_use){SIZE}"
-DISK = rf"disk[_-]capacity[_-]bytes{SIZE}"
+DISK = rf"(?:disk|store)[_-]capacity[_-]bytes{SIZE}"
 NOT_EXCLUSIVE = (
     r"backend\W+(embedded|distributed)|eviction_policy\W+lru|load_async\W+false|disk[_-]path"
 )
