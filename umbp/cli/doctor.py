@@ -54,7 +54,7 @@ def doctor(
     nnodes: Annotated[int | None, typer.Option(min=1, metavar="N", help="As for vLLM.")] = None,
     prefill_tokens_per_second: Annotated[
         str | None,
-        typer.Option(metavar="N", help="The GPUs' prefill throughput, to judge a disk."),
+        typer.Option(metavar="N", help="The GPUs' prefill throughput, to judge a disk or a store."),
     ] = None,
     data_parallel_size: Annotated[
         int | None, typer.Option(min=1, metavar="N", help="As for vLLM.")

@@ -47,8 +47,9 @@ _Rates = Iterator[tuple[str, float]]
 
 def examine(raw: Mapping[str, Any], device: torch.device) -> Iterator[Finding]:
     """Checks the configured backend, and the paths to which umbp or the user may fall back."""
-    # The disk belongs to the engine, and has a check of its own.
-    own = {name: value for name, value in raw.items() if not name.startswith("disk_")}
+    # The disk and the store belong to the engine, and have checks of their own.
+    lower = "disk_", "store_url", "store_capacity_bytes"
+    own = {name: value for name, value in raw.items() if not name.startswith(lower)}
     connector, backend, options = read_options(own)
     kv = RandomKV(device, _block_count(options, device))
     if device.type == "cuda":

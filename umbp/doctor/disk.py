@@ -44,7 +44,7 @@ def disk(host: Host, plan: EnginePlan) -> Finding:
     is_own = own and os.path.abspath(own) == os.path.abspath(name)
     if not is_own and not _sees_folder(name):
         return skip(f"the server has it in {name}; run umbp doctor beside the server to check it")
-    pays = _paying_rate(host, plan)
+    pays = known_paying_rate(host, plan)
     try:
         directory, flaws = check_volume(name)
         found = unless_stalled(
@@ -97,7 +97,7 @@ def _sees_folder(disk_path: str) -> bool:
     return False
 
 
-def _paying_rate(host: Host, plan: EnginePlan) -> PayingRate | None:
+def known_paying_rate(host: Host, plan: EnginePlan) -> PayingRate | None:
     """Returns None if nothing says how fast the engine computes. CPUs differ too much to guess."""
     if not plan.prefill_tokens_per_s and not host.probe("torch").values.get("devices"):
         return None

@@ -39,7 +39,9 @@ def _variables(host: Host, plan: EnginePlan) -> Iterator[tuple[str, Finding]]:
 
     for name, path in plan.raw.items():
         is_path = isinstance(path, str) and _PATH_OPTION.fullmatch(str(name))
-        if is_path and (variable := _VARIABLE.search(path)):
+        # A URL that is not valid may have a password.
+        is_folder = name == "store_url" and str(path).startswith(("/", "file:///"))
+        if (is_path or is_folder) and (variable := _VARIABLE.search(path)):
             whole = _VARIABLE.sub(value_of, path)
             fix = "without a variable" if _VARIABLE.search(whole) else f"as {whole!r}"
             what = f"option {name} is {path!r}, and umbp does not expand {variable[0]}"

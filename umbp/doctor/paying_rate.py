@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Finds the rate from which a disk pays, for ``umbp doctor`` and ``umbp size``.
+"""Finds the rate from which a disk or a store pays, for ``umbp doctor`` and ``umbp size``.
 
 A disk pays if it returns the KV of a prompt sooner than the GPUs compute it.
 """
@@ -9,6 +9,7 @@ from typing import Final
 
 import attrs
 
+from umbp.backends.cache.store.pace import TOO_SLOW
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.doctor.plan import EnginePlan
 from umbp.model_config import UnknownSize, active_parameters, config_path, read_model
@@ -37,6 +38,19 @@ class PayingRate:
     @property
     def bytes_per_s(self) -> int:
         return round(self.token_bytes * self.tokens_per_s)
+
+    def verdict_on_store(self, read_bytes_per_s: float, *, restores_always: bool) -> str:
+        """Says what engines do with a store that they read at this rate."""
+        if read_bytes_per_s >= self.bytes_per_s:
+            return "the store pays"
+        if restores_always:
+            return "the store raises TTFT, because disk_restore is always"
+        if read_bytes_per_s * TOO_SLOW < self.bytes_per_s:
+            return (
+                "the store is too slow, and umbp will not use it below "
+                f"{format_size(round(self.bytes_per_s / TOO_SLOW))}/s"
+            )
+        return "the store helps only under load, when umbp reads it while requests wait"
 
     def __str__(self) -> str:
         return (

@@ -37,7 +37,9 @@ def server(options: SharedOptions) -> Finding:
     if found.disk_path and not found.disk_inode:
         return warn(f"{what}, so resets fail", "fix what its log names, and restart the server")
     if own not in (None, found):
-        advice = "remove option capacity_bytes and those of the disk, or end that server first"
+        advice = (
+            "remove option capacity_bytes and those of the disk or store, or end that server first"
+        )
         return warn(f"{what}, and the options ask for {own}", advice)
     return ok(what)
 

@@ -17,6 +17,7 @@ from umbp.doctor import (
     paths,
     settings,
     software,
+    store,
 )
 from umbp.doctor.finding import Finding, Level, skip
 from umbp.doctor.host import Host
@@ -52,6 +53,7 @@ CHECKS: Final = (
     Check("NUMA", memory.numa),
     Check("NUMA balancing", drivers.numa_balancing, needs_options=False),
     Check("disk", disk.disk),
+    Check("store", store.store),
     Check("RDMA", network.rdma),
     Check("ports", network.node_ports),
     Check("master", network.master),

@@ -26,7 +26,7 @@ from umbp.errors import ConfigError
 @pytest.fixture(autouse=True)
 def small_sample(monkeypatch):
     monkeypatch.setattr(doctor, "_OBJECTS", 1)
-    monkeypatch.setattr(doctor, "_paying_rate", lambda *_: doctor.PayingRate(1, 1))
+    monkeypatch.setattr(doctor, "known_paying_rate", lambda *_: doctor.PayingRate(1, 1))
 
 
 def options(path):
