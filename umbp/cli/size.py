@@ -116,14 +116,16 @@ def size(
     replica_field: Annotated[str, _field("the replica that served a request, such as pod")] = "",
     disk_read_bytes_per_second: Annotated[
         str | None,
-        typer.Option(metavar="SIZE", help="How fast an engine's disk reads. umbp doctor shows it."),
+        typer.Option(
+            metavar="SIZE", help="How fast an engine reads its disk or store. umbp doctor shows it."
+        ),
     ] = None,
 ) -> int:
     """Find out how large a pool your traffic needs.
 
     Replays a log of requests with several pool sizes. For each size, shows how many prompt tokens
     are still on the GPU, how many umbp restores, and how many vLLM prefills. Also sizes a disk,
-    and compares sticky routing, random routing and a shared pool for several replicas.
+    and compares sticky routing, random routing, a shared pool and a store for several replicas.
 
     A log is vLLM's own (VLLM_LOGGING_LEVEL=DEBUG and --enable-log-requests), or has a request in
     each line or row: JSON, key=value pairs, a table with a header, or Parquet (pip install duckdb).

@@ -30,14 +30,15 @@ A file passes through these modules in order:
     curve     an estimate for all sizes at once
     states    the last three steps for a model with recurrent state or sliding windows
     fleet     these steps for several engines
-    forecast  the hits of a deployment, with its disks and under each routing
+    forecast  the hits of a deployment, with its disks or a store, and under each routing
 
 Beside these steps, ``load_generators`` knows the fields of AIPerf and inference-perf, ``trimming``
 finds clients that drop old messages, ``lives`` finds replicas that start or stop, and
 ``disk_limits`` limits what a disk delivers.
 
 ``run`` is the command ``umbp size``. It reads the ``deployment`` from the engine's configuration,
-and makes the ``report``, whose advice on disks is from ``disk_speed`` and ``disk_writes``.
+and makes the ``report``, whose advice on disks is from ``disk_speed`` and ``disk_writes``. That on
+a tier that hosts share is from ``store``.
 """
 
 from umbp.sizing.entries import DEFAULT_BLOCK_TOKENS

@@ -170,10 +170,11 @@ def read_deployment(
 ) -> Deployment:
     options = plan.works.backend_options
     pool_bytes = plan.option("capacity_bytes") or 0
+    lower_tier = plan.option("disk_path") or plan.option("store_url")
     if isinstance(options, PoolOptions):
-        is_set = pool_bytes or options.total_capacity_bytes or plan.option("disk_path")
+        is_set = pool_bytes or options.total_capacity_bytes or lower_tier
         pool_bytes = options.share_bytes(plan.rank_count) * plan.rank_count if is_set else 0
-    elif isinstance(options, SharedOptions) and (options.address or options.disk_path):
+    elif isinstance(options, SharedOptions) and (options.address or lower_tier):
         pool_bytes = pool_option(plan, "capacity_bytes")
     sharing = SHARED if plan.is_shared else ""
     if plan.backend_name == DISTRIBUTED:

@@ -65,6 +65,11 @@ def joined(parts: Sequence[Served], *, has_copies: bool) -> Served:
     return Served(log, numbers, hits, states, engines if has_copies else ())
 
 
+def round_sizes(least_bytes: int) -> list[int]:
+    """Returns 2, 3, 4, 6, 8 bytes and so on, until beyond this size."""
+    return [half << power for power in range(least_bytes.bit_length() + 1) for half in (2, 3)]
+
+
 @attrs.frozen(kw_only=True)
 class Eviction:
     """How a pool evicts. An exclusive one adds to the ``beside_tokens`` of its GPU."""
@@ -109,6 +114,12 @@ class Pools:
         """Returns, for each pool, the blocks that each of its requests gets."""
         return self._found(size)
 
+    def in_log_order(self, size: int) -> Int64Array:
+        """Returns the blocks that each request of the log gets, one draw after the other."""
+        numbers = np.concatenate([part.numbers for part in self._parts]).reshape(self.draws, -1)
+        blocks = np.concatenate(self._found(size)).reshape(self.draws, -1)
+        return np.take_along_axis(blocks, numbers.argsort(), axis=1).ravel()
+
     def restored(self, size: int) -> int:
         """Returns the tokens that all pools restore."""
         return self.tokens(self._found(size))
@@ -124,9 +135,7 @@ class Pools:
         """
         if not self.unlimited_tokens:
             return []
-        most = self.unlimited_bytes * self._curves[0].pool_count
-        powers = range(int(most / share).bit_length() + 1)
-        steps = [half << power for power in powers for half in (2, 3)]
+        steps = round_sizes(int(self.unlimited_bytes * self._curves[0].pool_count / share))
         least = ENOUGH * self.unlimited_tokens
         last = bisect_left(
             steps, least, key=lambda size: self.tokens(self._estimated(int(size * share)))

@@ -12,7 +12,7 @@ from umbp.backends.base import Int64Array
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.sizing import routing
 from umbp.sizing.disk_limits import DiskLimits, Pace
-from umbp.sizing.fleet import Eviction, Pools, Served, joined, serve
+from umbp.sizing.fleet import Eviction, Pools, Served, joined, round_sizes, serve
 from umbp.sizing.gpu import gpu_hits
 from umbp.sizing.log import Lives, Log, Progress
 
@@ -28,6 +28,11 @@ DAY_S: Final = 86_400
 _ROWS: Final = 8
 _DISK_FILL: Final = 0.99
 """A disk evicts a sixty-fourth of its capacity at a time, and also holds its index."""
+_STORE_FILL: Final = 0.75
+"""A store restores about as much as an LRU cache with this share of its capacity.
+
+It hides its oldest KV before it is full, and a use renews only KV that is about to go.
+"""
 _NEARLY_STICKY, _NEARLY_RANDOM = 0.02, 0.8
 """A log stands for a routing if its turns change their engine this often, compared with chance."""
 _DRAWS_MAX: Final = 8
@@ -179,6 +184,23 @@ class Forecast:
         on_disks = self._pools_of(name, is_disk=True).restored_blocks(disk_bytes)
         return [(disk - pool).clip(0) for pool, disk in zip(in_pools, on_disks, strict=True)]
 
+    def store_hits(self, size: int, name: str, store_bytes: int) -> Hits:
+        """Returns the hits if one store, which is fast enough, replaces the disks of all pools."""
+        pools, size = self._pools_of(name), int(size * self._scale(name))
+        in_store = self._store_of(name).in_log_order(int(store_bytes * _STORE_FILL))
+        read = pools.tokens([(in_store - pools.in_log_order(size)).clip(0)])
+        return Hits(pools.gpu_tokens, pools.restored(size) + read, read)
+
+    def store_writes(self, name: str, store_bytes: int) -> int:
+        """Returns the bytes that all engines write to a store. What it has lost counts again."""
+        store = self._store_of(name)
+        lost = store.unlimited_tokens - store.restored(int(store_bytes * _STORE_FILL))
+        return store.all_bytes + lost * self.deployment.disk_limits.token_bytes
+
+    def store_sizes(self, name: str) -> list[int]:
+        """Returns sizes of a store to compare. The last one evicts nothing."""
+        return round_sizes(int(self._store_of(name).unlimited_bytes / _STORE_FILL))
+
     def _paces(
         self, room_bytes: int, scale: float, limits: DiskLimits, span_s: float | None = None
     ) -> list[Pace]:
@@ -296,12 +318,16 @@ class Forecast:
         return self.deployment.engines if self.deployment.sharing == SHARED else 1
 
     def _pools_of(self, name: str, *, is_disk: bool = False) -> Pools:
-        placement = (
-            self._placement if name in ("", LOGGED) else STICKY if name == STICKY else SPREAD
-        )
         sharing = self._sharing(name)
         is_lru = bool(sharing) or is_disk or self.deployment.eviction.is_lru
-        return self._pools(placement, sharing, is_lru)
+        return self._pools(self._placement_of(name), sharing, is_lru)
+
+    def _store_of(self, name: str) -> Pools:
+        """A store gets each block of each engine, and evicts by age, as a shared pool does."""
+        return self._pools(self._placement_of(name), SHARED, True)
+
+    def _placement_of(self, name: str) -> str:
+        return self._placement if name in ("", LOGGED) else STICKY if name == STICKY else SPREAD
 
     def _serve(self, placement: str) -> Sequence[list[Served]]:
         rest = self.deployment.kv, self.deployment.gpu_tokens, self._progress

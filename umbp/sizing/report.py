@@ -22,6 +22,7 @@ from umbp.sizing.disk_speed import (
 from umbp.sizing.disk_writes import WORTH_HAVING, WriteAdvice, shared_write_limit, write_setting
 from umbp.sizing.fleet import ENOUGH
 from umbp.sizing.forecast import DISTRIBUTED, LOGGED, SHARED, SPREAD, STICKY, Forecast, Hits
+from umbp.sizing.store import StoreAdvice
 from umbp.utils.console import open_console, print_rows, say
 
 if TYPE_CHECKING:
@@ -63,6 +64,8 @@ class SizeQuestion:
     engines_from: str
     is_data_parallel: bool
     knows_blocks: bool
+    compares_store: bool = False
+    store_bytes: int = 0  # That of the configuration.
     joins_server: bool = False
     has_write_budget: bool = False
     pays: PayingRate | None = None
@@ -114,7 +117,13 @@ class SizeReport:
         if self._rates:
             pool = self._writing_pool(sizes)
             self._writes = WriteAdvice(forecast, pool, has_budget=question.has_write_budget)
-        self._advice = [*self._doubt(), *self._advise(self._enough or max(sizes, default=own))]
+        size = self._enough or max(sizes, default=own)
+        # The pool at which routings and stores are compared.
+        size = size if question.pools else own or size
+        self._store = None
+        if question.compares_store and question.pays and size:
+            self._store = StoreAdvice(forecast, question.pays, size, question.store_bytes)
+        self._advice = [*self._doubt(), *self._advise(size)]
 
     def _writing_pool(self, sizes: Sequence[int]) -> int:
         """Returns the pool for the advice on writes. No limit on writes may change this choice."""
@@ -205,7 +214,8 @@ class SizeReport:
             return
         if self._configured and self._best.restored and own != self._enough:
             yield (
-                f"Your configuration, with {format_size(own)}, restores "
+                f"Your configuration, with {format_size(own)}"
+                f"{' and without its store' * bool(self._question.store_bytes)}, restores "
                 f"{self._configured.restored / self._best.restored:.0%} of what an unlimited pool "
                 f"would, and saves {self._saving(self._configured.restored)}."
             )
@@ -214,7 +224,9 @@ class SizeReport:
         elif self._enough_disk and self._best.restored:
             yield f"A disk saves no more, and would need {format_size(self._enough_disk)}."
         if self._routings and size:
-            yield from self._routing_advice(size if self._question.pools else own or size)
+            yield from self._routing_advice(size)
+        if self._store:
+            yield from self._store.advice()
 
     def _disk_advice(self) -> Iterator[str]:
         if self._writes:
@@ -404,6 +416,7 @@ class SizeReport:
             **self._writes_as_json(),
             "disk_pays_from_bytes_per_s": pays.bytes_per_s if pays else None,
             "disks": [self._row(*pair, key="disk_bytes") for pair in self._disks.items()],
+            "store": self._store and self._store.as_json(),
             "replicas": self._deployment.engines,
             "routing": forecast.routing,
             "routings": {
@@ -469,6 +482,8 @@ class SizeReport:
         if forecast.disk_bytes:
             which = "the" if self._is_shared else "each"
             say(f"a disk of {format_size(forecast.disk_bytes)} behind {which} pool")
+        if self._question.store_bytes:
+            say(f"a store of {format_size(self._question.store_bytes)}, which has its own table")
         say()
         sizes = sorted({0, self._deployment.pool_bytes, *filter(None, self._pools)})
         pools = {size: forecast.hits(size) for size in (*sizes, None)}
@@ -486,7 +501,20 @@ class SizeReport:
             print_rows(
                 console, ["pool", *map(_TITLES.__getitem__, self._routings)], cells, numbers=True
             )
+        if self._store and self._store.is_of_interest:
+            self._print_store(console, self._store)
         say("", *self._advice)
+
+    def _print_store(self, console: "Console", store: StoreAdvice) -> None:
+        where = f"behind pools of {format_size(store.pool_bytes)}"
+        where += ", in place of their disks" * (self._forecast.disk_bytes > 0)
+        say("", f"Prompt tokens on the GPU or restored, with one store {where}.", "")
+        titles = [_TITLES[name] if self._routings else "hits" for name in store.rows[0]]
+        cells = [
+            [_name(size), *(self._share(hits.found) for hits in row.values())]
+            for size, row in store.rows.items()
+        ]
+        print_rows(console, ["store", *titles], cells, numbers=True)
 
     def _print_sizes(
         self,

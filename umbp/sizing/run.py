@@ -80,12 +80,16 @@ def run_size(plan: EnginePlan, flags: SizeFlags, read_log: Callable[[Progress], 
         log = read_log(progress)
     kv, warnings = ask()
     warnings += flags.warnings
-    if read_rate and not has_disk:
-        warnings.append(f"{READ_FLAG} has no effect without a disk; see --disk")
     if flags.exact and kv.state_bytes:
         warnings.append(f"--exact has no effect for a model with {kv.state_name}")
     log.notes.warnings.extend(plan.file.misspelt_flags() + warnings)
     count = count_engines(plan, log, flags.replicas)
+    store_bytes = pool_option(plan, "store_capacity_bytes")
+    # The result puts all engines of a shared pool on one host, where a store is only a disk.
+    has_own_pools = bool(count.engines > 1 or count.lives) and not plan.is_shared
+    can_share = has_own_pools and plan.option("store_url") is not None
+    if read_rate and not (has_disk or store_bytes or can_share):
+        log.notes.warn(f"{READ_FLAG} has no effect without a disk; see --disk")
     warn_of_hosts(plan, log, count.engines)
     warn_of_integrated_gpu(log)
     pays = paying_rate(plan, kv)
@@ -101,6 +105,8 @@ def run_size(plan: EnginePlan, flags: SizeFlags, read_log: Callable[[Progress], 
         disks=disks,
         has_disk=has_disk,
         disk_bytes=disk_bytes,
+        compares_store=bool(store_bytes or can_share),
+        store_bytes=store_bytes,
         backend=plan.backend_name,
         names_backend="backend" in plan.raw,
         tokens_per_s=plan.prefill_tokens_per_s,
