@@ -29,7 +29,7 @@ groups:
       severity: ticket
     annotations:
       summary: Lookups find KV, but its loads keep failing.
-      description: Mend any fault of the disk or the network first. Otherwise the pool evicts KV between a lookup and its load, so enlarge it.
+      description: Mend any fault of the disk, the store or the network first. Otherwise the pool evicts KV between a lookup and its load, so enlarge it.
   - alert: UmbpLookupsExpire
     expr: increase({__name__=~"(ray_)?vllm[:_]umbp_lookups_total", result="expired"}[5m]) > 0
     for: 10m
@@ -52,23 +52,31 @@ groups:
     labels:
       severity: ticket
     annotations:
-      summary: The disk has a fault. Host memory still works.
-      description: The engine's log gives the cause. Check the volume of disk_path and its free space. Only the state off needs a restart.
+      summary: The disk or the store has a fault. Host memory still works.
+      description: The engine's log gives the cause. Check the volume of disk_path, or the storage of store_url and the network, and the free space. Only the state off needs a restart.
   - alert: UmbpDiskDamaged
     expr: increase({__name__=~"(ray_)?vllm[:_]umbp_disk_damaged_objects_total"}[15m]) > 0
     labels:
       severity: ticket
     annotations:
-      summary: The disk has damaged blocks. umbp has removed them, so answers are correct.
-      description: A few are normal after a crash. Otherwise check the drive, and whether another program changes files in disk_path.
+      summary: The disk or the store has damaged blocks. umbp ignores them, so answers are correct.
+      description: A few are normal after a crash. Otherwise check the storage, and whether another program changes files in disk_path or store_url.
   - alert: UmbpDiskUnused
     expr: '{__name__=~"(ray_)?vllm[:_]umbp_disk_state", state=~"held|opening"} > 0'
     for: 30m
     labels:
       severity: ticket
     annotations:
-      summary: The disk is not in use, because another engine holds it or umbp still opens it.
-      description: In a rolling update, this ends when the old engine exits. Otherwise give each engine, or each pool of the backend shared, its own disk_path.
+      summary: The disk or the store is not in use, because umbp still opens it, or another engine holds the disk.
+      description: In a rolling update, this ends when the old engine exits. Otherwise give each engine, or each pool of the backend shared, its own disk_path. For a store, run `umbp doctor`.
+  - alert: UmbpStoreTooSlow
+    expr: '{__name__=~"(ray_)?vllm[:_]umbp_disk_state", state="too_slow"} > 0'
+    for: 30m
+    labels:
+      severity: ticket
+    annotations:
+      summary: The store reads far more slowly than the GPUs prefill, so umbp does not use it.
+      description: '`umbp doctor --model` measures the store, and names the rate that it needs. Take faster storage or a faster network, or remove store_url. umbp uses the store again when it is fast enough.'
   - alert: UmbpBug
     expr: increase({__name__=~"(ray_)?vllm[:_]umbp_faults_total"}[15m]) > 0
     labels:

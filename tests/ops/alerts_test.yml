@@ -128,6 +128,19 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, instance: b, state: held}
 
+  - name: one store is too slow for a while, and one for ever
+    interval: 1m
+    input_series:
+      - {series: 'vllm:umbp_disk_state{instance="a",state="too_slow"}', values: 1x20 0x20}
+      - {series: 'vllm:umbp_disk_state{instance="b",state="too_slow"}', values: 1x40}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: UmbpDiskFault, exp_alerts: []}
+      - {eval_time: 20m, alertname: UmbpStoreTooSlow, exp_alerts: []}
+      - eval_time: 35m
+        alertname: UmbpStoreTooSlow
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: b, state: too_slow}
+
   - name: engine 1 takes over the report on a shared disk, which fills; then the server is gone
     interval: 1m
     input_series:

@@ -97,6 +97,7 @@ STATES = [
     ("disk", "OK", {disk("ok"): 1, LEFT_ON_DISK: 2} | prefill(2, 98)),
     ("disk", "Damaged", {disk("slow"): 1, "umbp_disk_damaged_objects_total": 1}),
     ("disk", "Write budget spent", {disk("slow", 1): 1} | SPENT),
+    ("disk", "Too slow", {disk("ok"): 1, disk("too_slow", 1): 1}),
     ("disk", "Not in use", {disk("held"): 1}),
     ("disk", "Fault", {disk("held"): 1, disk("read_only", 1): 1}),
     ("disk", "Not reported", {disk("ok"): 0}),
@@ -232,6 +233,19 @@ def test_the_verdict_comes_with_the_shares_behind_it(check, counts, capacity, un
     causes = zip(CAUSES, counts, strict=True)
     series = {f'umbp_recent_prefill_tokens{{cause="{cause}"}}': count for cause, count in causes}
     check("Capacity misses", series, {"of prefill tokens": capacity, "of unknown cause": unknown})
+
+
+@pytest.mark.parametrize(("is_store", "size", "blocks"), [(1, 800, 12_000), (0, 3200, 24_000)])
+def test_a_replica_counts_its_store_once(check, is_store, size, blocks):
+    series = {
+        f'{name}{{engine="{engine}",rank="{rank}"}}': value
+        for name, value in (DISK | {"umbp_disk_is_store": is_store}).items()
+        for engine in (0, 1)
+        for rank in (0, 1)
+    }
+    replica = "{{instance}} {{ReplicaId}}"
+    check("Space on the disk", series, {f"{replica} size": size, f"{replica} in use": size / 2})
+    check("Blocks on the disk", series, {replica: blocks})
 
 
 def test_an_idle_pool_has_no_time_for_which_it_keeps_kv(check):

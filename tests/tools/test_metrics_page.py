@@ -143,6 +143,8 @@ def unit_of(query):
     if "histogram_quantile" in query:
         return "s"
     per = "/min" if query.startswith("60 * ") else "/s" * is_rate
+    if name.endswith("_bytes_per_second"):
+        return "binBps"
     if "_bytes" in name:
         return {"": "bytes", "/s": "binBps"}[per]
     things = {

@@ -155,6 +155,7 @@ def _states() -> dict[str, str]:
         "Fault": has(Fault.DISK_FAULT),
         "Damaged": has(Fault.DISK_DAMAGED),
         "Not in use": has(Fault.DISK_UNUSED),
+        "Too slow": has(Fault.STORE_TOO_SLOW),
         "Write budget spent": has(Fault.DISK_BUDGET_SPENT),
         "Slow": f"max_over_time({slow}[{_LATELY}]) > 0 or {reads_slowly}",
         "OK": series("disk_state", 'state="ok"') + " > 0",
@@ -267,8 +268,9 @@ FIRST_SCREEN: Final[Rows] = {
             "Pool in use",
             "percentunit",
             "A full pool or disk is normal, because it evicts KV only to make room. One that never "
-            "fills could be smaller. Only the backends `memory` and `shared` report this. With "
-            "`shared`, one engine reports for all, so select all instances and engines.",
+            "fills could be smaller. A store shows as the disk. "
+            "Only the backends `memory` and `shared` report this. With `shared`, "
+            "one engine reports for all, so select all instances and engines.",
             {tier: in_use(tier) for tier in ("pool", "disk")},
             _NO_POOL,
             width=5,
@@ -282,8 +284,8 @@ FIRST_SCREEN: Final[Rows] = {
             "The worst state of any selected engine in the last 5 minutes. A disk's fault shows "
             'only while it lasts. The disk is "Not in use" while it opens or another engine has '
             'it, and "Not reported" while the server of `shared` is down or the engine that '
-            "reports for all is not selected. This panel does not notice an engine that has "
-            "exited.",
+            "reports for all is not selected. A store shows as the disk, and umbp does not use "
+            'one that is "Too slow". This panel does not notice an engine that has exited.',
             _states(),
             "No engine reports",
             is_stat=True,

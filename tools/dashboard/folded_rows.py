@@ -8,6 +8,7 @@ from dashboard.queries import by_replica, of_replica, rate, series
 from umbp.backends.disk_state import DiskState
 
 _NO_DISK: Final = "No disk"
+_READ_RATE: Final = series("disk_read_bytes_per_second")
 
 
 def _rate(legend: str, name: str, *labels: str) -> dict[str, str]:
@@ -27,6 +28,23 @@ def _pool_size() -> dict[str, str]:
     own, whole = (series("pool_capacity_bytes", f'backend{is_}"standalone"') for is_ in ("!=", "="))
     of_engines = by_replica(whole, "engine")
     return {of_replica("size"): f"({by_replica(own)} or max without (engine) ({of_engines}))"}
+
+
+def _in_stores(name: str) -> str:
+    return f"{series(name)} and {series('disk_is_store')} > 0"
+
+
+def _disk_space(legend: str, name: str) -> dict[str, str]:
+    """Each rank reports the whole of a store, so only one counts."""
+    whole = f"max by (instance, ReplicaId) ({_in_stores(name)})"
+    return {of_replica(legend): f"({whole} or {by_replica(series(name))})"}
+
+
+def _disk_blocks() -> dict[str, str]:
+    """All engines of a store report the same blocks, so only one counts."""
+    of_engines = by_replica(_in_stores("disk_objects"), "engine")
+    own = by_replica(series("disk_objects"))
+    return {of_replica(): f"(max without (engine) ({of_engines}) or {own})"}
 
 
 def _if_reported(gauge: str, queries: dict[str, str]) -> dict[str, str]:
@@ -258,7 +276,8 @@ _DISK: Final = (
     Panel(
         "State of the disks",
         "count:disks",
-        "Each rank with its own pool counts. The engine's log gives the cause of a fault.",
+        "Each rank with its own pool counts. In this row, a store shows as a disk. The engine's "
+        "log gives the cause of a fault.",
         _disk_states(),
         _NO_DISK,
         is_stacked=True,
@@ -266,16 +285,25 @@ _DISK: Final = (
     Panel(
         "Space on the disk",
         "bytes",
-        "It is 0 while umbp cannot restore from the disk.",
-        _gauge("size", "disk_capacity_bytes") | _gauge("in use", "disk_used_bytes"),
+        "It is 0 while umbp cannot restore from the disk. With a store, each replica shows the "
+        "space of all hosts, so do not add the lines up.",
+        _disk_space("size", "disk_capacity_bytes") | _disk_space("in use", "disk_used_bytes"),
         _NO_DISK,
     ),
     Panel(
         "Blocks on the disk",
         "count:blocks",
         "A block counts once for each rank that has its own part of the KV.",
-        _gauge("", "disk_objects"),
+        _disk_blocks(),
         _NO_DISK,
+    ),
+    Panel(
+        "Read rate",
+        "binBps",
+        "How fast the slowest rank reads from its disk or store, as umbp has last measured it. "
+        "`umbp doctor --model` names the rate from which reading beats prefill.",
+        {of_replica(): f"min by (instance, ReplicaId) ({_READ_RATE} > 0)"},
+        "No disk, or no read yet",
     ),
     Panel(
         "Bytes written",

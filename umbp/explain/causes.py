@@ -62,8 +62,8 @@ CAUSES: Final = {
     ),
     MissCause.FULL_HIT: Meaning("the hit is as long as vLLM allows", _NO_ACTION),
     MissCause.SLOW_DISK: Meaning(
-        "the disk is slower than prefill",
-        'use a faster disk or more host memory, or set option disk_restore to "always"',
+        "the disk or the store is slower than prefill",
+        'use faster storage or more host memory, or set option disk_restore to "always"',
     ),
     MissCause.QUARANTINED: Meaning(
         "a block failed to load recently",
@@ -71,7 +71,7 @@ CAUSES: Final = {
     ),
     MissCause.EPOCH_UNKNOWN: Meaning(
         "umbp cannot read the epoch file, so it could miss a reset",
-        "check the volume of disk_path, or that of the server's socket",
+        "check the volume of disk_path or of the server's socket, or the storage of store_url",
     ),
     MissCause.EVICTED: Meaning(
         "an earlier request had this prefix, but the pool had no room to keep it",
@@ -99,9 +99,9 @@ CAUSES: Final = {
         "cache_salt or LoRA adapter has the same effect",
     ),
     MissCause.DISK_UNAVAILABLE: Meaning(
-        "the disk may have more, but another engine holds it, or it is opening or has failed",
-        "end the engine that holds it, or give each its own disk_path; `umbp status` and the "
-        "engine's log show the disk's state",
+        "the disk or the store may have more, but it is opening, has failed, or is not in use",
+        "`umbp status` and the engine's log show its state; if another engine holds the disk, end "
+        "that engine, or give each its own disk_path",
     ),
     MissCause.NEW_TURN: Meaning(
         "the prompt continues an earlier one, and only its new end is prefilled", _NO_ACTION
@@ -132,7 +132,8 @@ CAUSES: Final = {
         "if objects are missing, enlarge the pool; otherwise, fix the fault that the row names",
     ),
     MissCause.LOAD_TIMEOUT: Meaning(
-        "the load timed out", "check the GPU, the disk and the pool's server, or raise timeout_ms"
+        "the load timed out",
+        "check the GPU, the disk or store, and the pool's server, or raise timeout_ms",
     ),
 }
 """``what`` says what has happened, and ``advice`` what an operator can do."""

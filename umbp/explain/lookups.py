@@ -143,7 +143,7 @@ def _why(line: _Line) -> str:
         meaning = MEANINGS_BY_CAUSE.get(line.failure)
         return meaning.what if meaning else line.failure
     if left := line.left_on_disk_tokens:
-        return f"the disk has {left:,} more tokens, but recomputing them is faster"
+        return f"the disk or the store has {left:,} more tokens, but recomputing them is faster"
     counts = ", ".join(
         f"{one.present} of {one.asked}" + f" in group {one.group}" * (len(line.groups) > 1)
         for one in line.groups

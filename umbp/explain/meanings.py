@@ -23,7 +23,7 @@ _SAME_VLLM: Final = "run the same vLLM, with the same options, on the same kind 
 MEANINGS: Final = {
     "format": Meaning(
         "umbp's format of keys and objects",
-        "run the same version of umbp, both with a disk or a shared pool",
+        "run the same version of umbp, both with a disk, a store or a shared pool",
     ),
     "key_namespace": Meaning("umbp's option key_namespace", "give both the same key_namespace"),
     "vllm": Meaning("version of vLLM", "run the same version of vLLM"),

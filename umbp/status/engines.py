@@ -15,6 +15,7 @@ from umbp.connector.reporting.figures import percent, tokens_by_source
 from umbp.connector.reporting.metric_table import (
     ALONE,
     DISK_TOKENS,
+    IS_STORE,
     METRICS,
     PREFILL_SPEED,
     UNADOPTED,
@@ -28,6 +29,7 @@ _USED: Final = {
     *("restored_tokens_total", "recent_prompt_tokens", "recent_prefill_tokens", "size_verdict"),
     *("pool_capacity_bytes", "pool_used_bytes", "disk_capacity_bytes", "disk_used_bytes"),
     *("prefill_tokens_per_second", "fault_timestamp_seconds", "epoch", ALONE, UNADOPTED),
+    *("disk_read_bytes_per_second", IS_STORE),
     *(fault.rule.series.name for fault in Fault),
 }
 _METRICS: Final = {
@@ -54,6 +56,7 @@ class Engine:
     Attributes:
         name: The server's URL, and with several engines there also which one this is.
         values: By the names of ``metric_table``, and by the sources of vLLM's prompt tokens.
+        peaks: The largest value of any one rank, by the same names.
     """
 
     name: str
@@ -61,6 +64,7 @@ class Engine:
     time_s: float
     backend: str = ""
     values: Counter[str] = attrs.field(factory=Counter)
+    peaks: Counter[str] = attrs.field(factory=Counter)
 
     @property
     def sums_up(self) -> bool:
@@ -116,6 +120,7 @@ def _add(engine: Engine, sample: Sample) -> None:
     elif name := _reported_name(metric, labels):
         engine.backend = labels.get("backend", "")
         values[name] = values[name] + value if metric.summed else max(values[name], value)
+        engine.peaks[name] = max(engine.peaks[name], value)
         if name == "tokens_restored" and labels.get("source") == "disk":
             values[DISK_TOKENS] += value
 

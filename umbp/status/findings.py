@@ -12,7 +12,15 @@ from umbp.backends.disk_state import DiskState
 from umbp.connector.identity.earlier import HOW_TO_ADOPT
 from umbp.connector.reporting.faults import LATELY_S, Fault
 from umbp.connector.reporting.figures import prefill_shares, recent_tokens, saved_s
-from umbp.connector.reporting.metric_table import ALONE, PREFILL_SPEED, SOURCES, UNADOPTED, recent
+from umbp.connector.reporting.metric_table import (
+    ALONE,
+    IS_STORE,
+    PREFILL_SPEED,
+    READ_RATE,
+    SOURCES,
+    UNADOPTED,
+    recent,
+)
 from umbp.connector.reporting.size_verdict import FIND_MISSES, SizeVerdict, verdict_of
 from umbp.options import format_size
 from umbp.status.engines import Engine, read_engines
@@ -37,6 +45,18 @@ class Fill:
     count: int
     capacity_bytes: int
     used_bytes: int | None
+
+
+@attrs.frozen
+class Store:
+    """The store that the engines share. It has no ``fill`` while none can restore from it.
+
+    ``read_bytes_per_s`` has the rate of each engine that has measured it, for its fastest rank.
+    """
+
+    fill: Fill | None
+    read_bytes_per_s: dict[str, int]
+    states: list[str]
 
 
 @attrs.frozen
@@ -70,6 +90,7 @@ class Findings:
     pool: Fill | None
     disk: Fill | None
     disk_states: list[str]
+    store: Store | None
     size: Size | None
     faults: list[SeenFault]
     earlier_faults: list[SeenFault]
@@ -86,13 +107,15 @@ def sum_up(pages: Iterable[Page | Unread]) -> Findings:
         values.update(engine.values)
     summing = [one for one in engines if one.sums_up]
     faults, earlier = _faults(engines)
+    without_store = [one for one in engines if not one.values[IS_STORE]]
     return Findings(
         engines=[{"name": one.name, "model": one.model, "backend": one.backend} for one in engines],
         last_hour=_traffic([(x, recent_tokens(x.values)) for x in summing]) if summing else None,
         since_start=_traffic([(one, one.tokens) for one in engines]),
         pool=_fill("pool", engines),
-        disk=_fill("disk", engines),
-        disk_states=[state.value for state in DiskState if values[state.gauge]],
+        disk=_fill("disk", without_store),
+        disk_states=_states(without_store),
+        store=_store([one for one in engines if one.values[IS_STORE]]),
         size=_size(values, engines),
         faults=faults,
         earlier_faults=earlier,
@@ -122,6 +145,21 @@ def _fill(tier: str, engines: Sequence[Engine]) -> Fill | None:
     return Fill(
         len(owners), sum(one.values[capacity] for one in owners), used_bytes if is_known else None
     )
+
+
+def _states(engines: Sequence[Engine]) -> list[str]:
+    return [state.value for state in DiskState if any(one.values[state.gauge] for one in engines)]
+
+
+def _store(engines: Sequence[Engine]) -> Store | None:
+    """Each rank of each engine reports the whole store, so nothing is summed."""
+    if not engines:
+        return None
+    capacity, used = max(
+        (one.peaks["disk_capacity_bytes"], one.peaks["disk_used_bytes"]) for one in engines
+    )
+    rates = {one.name: rate for one in engines if (rate := one.peaks[READ_RATE])}
+    return Store(Fill(1, capacity, used) if capacity else None, rates, _states(engines))
 
 
 def _host(engine: Engine) -> str | None:

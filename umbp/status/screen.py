@@ -9,7 +9,7 @@ from typing import Final
 from umbp.connector.reporting.figures import duration, percent
 from umbp.connector.reporting.size_verdict import SizeVerdict
 from umbp.options import format_size
-from umbp.status.findings import Fill, Findings, SeenFault, Size, Traffic
+from umbp.status.findings import Fill, Findings, SeenFault, Size, Store, Traffic
 from umbp.status.pages import Unread
 from umbp.utils.text import as_text
 
@@ -37,6 +37,8 @@ def screen(findings: Findings) -> list[str]:
         if findings.disk or findings.disk_states:
             states = f"state {', '.join(findings.disk_states)}"
             lines += _part("Disk", "; ".join(filter(None, [_fill(findings.disk, "disks"), states])))
+        if findings.store:
+            lines += _part("Store", "; ".join(_store(findings.store)))
         if findings.last_hour:
             lines += _part("Size", *_size(findings.size))
         lines += _faults(findings.faults, findings.earlier_faults)
@@ -85,7 +87,10 @@ def _tokens(findings: Findings) -> Iterator[str]:
 
     yield row("", list(shown))
     yield row("Prompt tokens", [f"{total(one):,}" for one in shown.values()])
-    for source, title in _SOURCES.items():
+    titles = dict(_SOURCES)
+    if findings.store:
+        titles["disk"] = "from disk or store" if findings.disk_states else "restored from the store"
+    for source, title in titles.items():
         shares = [one.prompt_tokens[source] / (total(one) or 1) for one in shown.values()]
         if any(shares) or source in _ALWAYS:
             yield row(f"  {title}", list(map(percent, shares)))
@@ -100,6 +105,14 @@ def _fill(fill: Fill | None, plural: str) -> str:
     if fill.used_bytes is None:
         return f"{size}{count}; this backend does not say how much is in use"
     return f"{percent(fill.used_bytes / fill.capacity_bytes)} of {size} in use{count}"
+
+
+def _store(store: Store) -> Iterator[str]:
+    if store.fill:
+        yield f"{_fill(store.fill, 'stores')} by all hosts"
+    if rates := store.read_bytes_per_s.values():
+        yield f"reads {' to '.join(dict.fromkeys(map(format_size, (min(rates), max(rates)))))}/s"
+    yield f"state {', '.join(store.states)}"
 
 
 def _size(size: Size | None) -> Iterator[str]:

@@ -70,6 +70,7 @@ SIZES = {
     "just few enough": (FULL | prefill(5, 95), ENOUGH),
     "just too many": (FULL | prefill(6, 94), SMALL),
     "slow reads": (MISSES | {UNREAD: 20, EVICTED: 9}, SizeVerdict.DISK_READS_SLOWLY),
+    "a store that is too slow": (MISSES | {"disk_is_too_slow": 1}, SizeVerdict.DISK_READS_SLOWLY),
     "a few slow reads": (MISSES | {UNREAD: 2, EVICTED: 9}, SMALL),
     "skipped writes": (MISSES | {UNWRITTEN: 9}, WRITES),
     "a spent budget": (MISSES | SPENT | {UNWRITTEN: 9}, SizeVerdict.WRITE_BUDGET_SPENT),
@@ -229,6 +230,12 @@ def test_the_line_has_the_shares_the_time_saved_the_verdict_and_present_faults()
 )
 def test_only_what_umbp_has_loaded_for_a_prompt_counts_as_restored(more, said):
     assert said in status_line(gauges_after(TRAFFIC | more), WALL_S)
+
+
+@pytest.mark.parametrize(("is_store", "name"), [(0, "disk"), (1, "store")])
+def test_the_line_calls_a_store_by_its_name(is_store, name):
+    gauges = gauges_after(TRAFFIC) | DISK | {"disk_is_store": is_store}
+    assert f"; {name}: 50 % full" in status_line(gauges, WALL_S)
 
 
 def test_a_pool_that_is_too_small_gets_one_warning_after_some_traffic(caplog):

@@ -15,6 +15,7 @@ import pytest
 from cli_calls import usage_error
 from ports import free_port
 
+from umbp.backends.records import DISK_IS_STORE, DISK_READ_RATE
 from umbp.cli import status as command
 from umbp.cli.main import main
 from umbp.connector.reporting.faults import LATELY_S, Fault
@@ -197,6 +198,35 @@ def test_a_held_disk_is_named_and_no_prompt_is_blamed(serve, status):
     assert "Disk state held" in found["screen"]
     assert Fault.DISK_UNUSED.rule.next_step in found["screen"]
     assert "explain" not in found["screen"]
+
+
+STORE = {DISK_IS_STORE: 1, "disk_capacity_bytes": 8 << 30, "disk_used_bytes": 6 << 30}
+
+
+def test_all_ranks_and_replicas_count_their_store_once(serve, status):
+    def rank(number, rate):
+        values = STORE | {"disk_is_ok": 1, DISK_READ_RATE: rate << 30}
+        return page(traffic() | values | {"tokens_from_disk": 700}, rank=number)
+
+    found = status(*serve(rank(0, 2) + rank(1, 2), rank(0, 3), rank(0, 0)))
+    assert found["store"]["fill"] == {"count": 1, "capacity_bytes": 8 << 30, "used_bytes": 6 << 30}
+    line = "Store 75 % of 8 GiB in use by all hosts; reads 2 GiB to 3 GiB/s; state ok"
+    assert line in found["screen"]
+    assert "restored from the store" in found["screen"]
+    assert "disk" not in found["screen"].partition("Size")[0].lower()
+
+
+def test_a_disk_and_a_store_that_is_down_are_told_apart(serve, status):
+    disk = {"disk_capacity_bytes": 4096, "disk_used_bytes": 1024, "disk_is_ok": 1}
+    found = status(*serve(page(disk), page({"disk_is_store": 1, "disk_is_stalled": 1})))
+    assert "Disk 25 % of 4 KiB in use; state ok Store state stalled" in found["screen"]
+
+
+def test_a_store_that_is_too_slow_is_a_fault_and_explains_the_misses(serve, status):
+    found = status(*serve(page(traffic() | POOL | STORE | {"disk_is_too_slow": 1})))
+    assert (found["exit"], found["store"]["states"]) == (1, ["too_slow"])
+    assert [one["name"] for one in found["faults"]] == ["UmbpStoreTooSlow"]
+    assert found["size"]["verdict"] == "disk_reads_slowly"
 
 
 @pytest.mark.parametrize(("age_s", "code"), [(LATELY_S - 1, 1), (3 * 3600, 0)])

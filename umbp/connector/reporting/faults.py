@@ -78,8 +78,8 @@ class Fault(enum.Enum):
         # A few loads fail in any full pool. One unreachable engine of twenty causes about 5 %.
         share=0.04,
         summary="Lookups find KV, but its loads keep failing.",
-        next_step="Mend any fault of the disk or the network first. Otherwise the pool evicts KV "
-        "between a lookup and its load, so enlarge it.",
+        next_step="Mend any fault of the disk, the store or the network first. Otherwise the pool "
+        "evicts KV between a lookup and its load, so enlarge it.",
         alerts_after="10m",
     )
     STORES_FAIL = Rule(
@@ -113,25 +113,38 @@ class Fault(enum.Enum):
     DISK_FAULT = Rule(
         name="UmbpDiskFault",
         series=Series("disk_state", {"state": "stalled|failing|read_only|full|off"}),
-        summary="The disk has a fault. Host memory still works.",
-        next_step="The engine's log gives the cause. Check the volume of disk_path and its free "
-        "space. Only the state off needs a restart.",
+        summary="The disk or the store has a fault. Host memory still works.",
+        next_step="The engine's log gives the cause. Check the volume of disk_path, or the "
+        "storage of store_url and the network, and the free space. Only the state off needs a "
+        "restart.",
         alerts_after="10s",
     )
     DISK_DAMAGED = Rule(
         name="UmbpDiskDamaged",
         series=Series("disk_damaged_objects_total"),
-        summary="The disk has damaged blocks. umbp has removed them, so answers are correct.",
-        next_step="A few are normal after a crash. Otherwise check the drive, and whether another "
-        "program changes files in disk_path.",
+        summary="The disk or the store has damaged blocks. umbp ignores them, so answers are "
+        "correct.",
+        next_step="A few are normal after a crash. Otherwise check the storage, and whether "
+        "another program changes files in disk_path or store_url.",
         alerts_for="15m",
     )
     DISK_UNUSED = Rule(
         name="UmbpDiskUnused",
         series=Series("disk_state", {"state": "held|opening"}),
-        summary="The disk is not in use, because another engine holds it or umbp still opens it.",
+        summary="The disk or the store is not in use, because umbp still opens it, or another "
+        "engine holds the disk.",
         next_step="In a rolling update, this ends when the old engine exits. Otherwise give each "
-        "engine, or each pool of the backend shared, its own disk_path.",
+        "engine, or each pool of the backend shared, its own disk_path. For a store, run "
+        "`umbp doctor`.",
+        alerts_after="30m",
+    )
+    STORE_TOO_SLOW = Rule(
+        name="UmbpStoreTooSlow",
+        series=Series("disk_state", {"state": "too_slow"}),
+        summary="The store reads far more slowly than the GPUs prefill, so umbp does not use it.",
+        next_step="`umbp doctor --model` measures the store, and names the rate that it needs. "
+        "Take faster storage or a faster network, or remove store_url. umbp uses the store again "
+        "when it is fast enough.",
         alerts_after="30m",
     )
     DISK_BUDGET_SPENT = Rule(

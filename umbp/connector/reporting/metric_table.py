@@ -51,6 +51,8 @@ SOURCES: Final = ("gpu", "pool", "disk", "other_connector", "prefill")
 
 PREFILL_SPEED: Final = "prefill_tokens_per_s"
 UNADOPTED: Final = "disk_unadopted_bytes"
+IS_STORE: Final = "disk_is_store"
+READ_RATE: Final = "disk_read_bytes_per_s"
 ALONE: Final = "shares_no_kv"
 
 
@@ -457,26 +459,44 @@ METRICS: Final = (
     _gauge(
         "disk_capacity_bytes",
         "disk_capacity_bytes",
-        "Disk space that umbp may use, or 0 while it cannot restore from the disk.",
+        "Disk space that umbp may use, or 0 while it cannot restore from the disk. For a store, "
+        "each rank reports that of all hosts.",
         has_rank=True,
     ),
     _gauge(
         "disk_used_bytes",
         "disk_used_bytes",
-        "Disk space in use, or 0 while umbp cannot restore from the disk.",
+        "Disk space in use, or 0 while umbp cannot restore from the disk. For a store, each rank "
+        "reports that of all hosts.",
         has_rank=True,
     ),
     _gauge(
         "disk_objects",
         "disk_objects",
-        "Objects that umbp can restore from the disk.",
+        "Objects that umbp can restore from the disk. For a store, this includes those that the "
+        "same rank of other engines has written.",
         has_rank=True,
+    ),
+    _gauge(
+        IS_STORE,
+        IS_STORE,
+        "1 if the rank has a store that hosts share. All metrics of the disk then describe that "
+        "store, and its size and use must not be summed.",
+        has_rank=True,
+        summed=False,
+    ),
+    _gauge(
+        "disk_read_bytes_per_second",
+        READ_RATE,
+        "How fast the rank reads from its disk, as umbp has last measured it, or 0 before that.",
+        has_rank=True,
+        summed=False,
     ),
     _gauge(
         "disk_has_unseen_misses",
         "disk_has_unseen_misses",
-        "1 while the disk may have evicted KV from before its last start. `prefill_tokens_total` "
-        "counts the misses of that KV as `other`.",
+        "1 while the disk may have evicted KV from before its last start, or a store that of "
+        "other hosts. `prefill_tokens_total` counts the misses of that KV as `other`.",
         has_rank=True,
     ),
     _gauge(

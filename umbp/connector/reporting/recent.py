@@ -125,6 +125,7 @@ class RecentTraffic:
             "saw_full_disk": now["disk_used_bytes"] > FULL_SHARE * now["disk_capacity_bytes"],
             "saw_disk_fault": any(now[name] for name in _DISK_FAULTS),
             "saw_slow_disk": now[DiskState.SLOW.gauge],
+            "saw_too_slow": now[DiskState.TOO_SLOW.gauge],
             "saw_spent_budget": now[DiskState.BUDGET_SPENT.gauge],
             "tokens_unseen": rise[prefilled("other")] if is_blind else 0,
         }
@@ -153,6 +154,7 @@ def _evidence(hour: _Rise) -> Evidence:
         had_fault=bool(hour["saw_disk_fault"] or hour["objects_damaged"]),
         has_room=bool(hour["saw_disk"]) and not (hour["saw_full_disk"] or evicted),
         was_slow=bool(hour["saw_slow_disk"]),
+        was_too_slow=bool(hour["saw_too_slow"]),
         spent_budget=bool(hour["saw_spent_budget"]),
         restored_tokens=hour[DISK_TOKENS],
         unread_tokens=hour["tokens_left_on_disk"],

@@ -39,8 +39,8 @@ class SizeVerdict(enum.Enum):
 
     DISK_READS_SLOWLY = (
         "Disk reads too slowly",
-        "vLLM recomputes KV that the disk would read too late. Take a faster disk, or enlarge the "
-        "pool.",
+        "vLLM recomputes KV that the disk or the store would read too late. Take a faster one, or "
+        "enlarge the pool.",
     )
     WRITE_BUDGET_SPENT = (
         "Write budget spent",
@@ -49,12 +49,13 @@ class SizeVerdict(enum.Enum):
     )
     DISK_FALLS_BEHIND = (
         "Disk falls behind",
-        "KV leaves the pool before umbp has written it, so a larger disk would not help. Raise "
-        "disk_write_bytes_per_s if the drive can take more writes, and otherwise enlarge the pool.",
+        "KV leaves the pool before umbp has written it, so a larger disk or store would not help. "
+        "Raise disk_write_bytes_per_s if the drive can take more writes, or take a faster store, "
+        "and otherwise enlarge the pool.",
     )
     TOO_SMALL = (
         "Too small",
-        "Enlarge the disk, or the pool if you have no disk. `umbp size` says by how much.",
+        "Enlarge the disk or store, or the pool if you have neither. `umbp size` says by how much.",
     )
     LARGE_ENOUGH = ("Large enough", "")
     NO_PREFIX_REUSE = (
@@ -80,10 +81,11 @@ class SizeVerdict(enum.Enum):
 
 @attrs.frozen(kw_only=True)
 class DiskEvidence:
-    """What a pool's disk has done lately.
+    """What a pool's disk or store has done lately.
 
     Attributes:
         has_room: It has been at most half full, and has evicted nothing.
+        was_too_slow: It is a store that umbp has stopped using, so it shows no unread tokens.
         unread_tokens: Tokens that it had, but that were faster to prefill.
         unwritten_objects: Objects that have left the pool without reaching it.
     """
@@ -91,6 +93,7 @@ class DiskEvidence:
     had_fault: bool = False
     has_room: bool = False
     was_slow: bool = False
+    was_too_slow: bool = False
     spent_budget: bool = False
     restored_tokens: int = 0
     unread_tokens: int = 0
@@ -135,7 +138,7 @@ def _cause_of_misses(seen: Evidence) -> SizeVerdict | None:
     disk = seen.disk
     if disk.had_fault:
         return None
-    if disk.unread_tokens > _BLAMED_SHARE * seen.capacity:
+    if disk.was_too_slow or disk.unread_tokens > _BLAMED_SHARE * seen.capacity:
         return SizeVerdict.DISK_READS_SLOWLY
     if disk.spent_budget:
         return SizeVerdict.WRITE_BUDGET_SPENT

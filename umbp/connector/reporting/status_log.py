@@ -18,7 +18,7 @@ from umbp.connector.reporting.figures import (
     recent_tokens,
     saved_s,
 )
-from umbp.connector.reporting.metric_table import PREFILL_SPEED
+from umbp.connector.reporting.metric_table import IS_STORE, PREFILL_SPEED
 from umbp.connector.reporting.size_verdict import SizeVerdict, verdict_of
 from umbp.utils.threads import Thread
 
@@ -90,7 +90,8 @@ def status_line(gauges: Mapping[str, int], now_s: float) -> str:
     for tier in ("pool", "disk"):
         used, capacity = (gauges.get(f"{tier}_{name}_bytes") for name in ("used", "capacity"))
         if capacity and used is not None:
-            parts.append(f"{tier}: {percent(used / capacity)} full")
+            name = "store" if tier == "disk" and gauges.get(IS_STORE) else tier
+            parts.append(f"{name}: {percent(used / capacity)} full")
     misses = f" ({percent(prefill_shares(gauges)['capacity'])} capacity misses)"
     parts.append(f"size: {verdict.words.lower()}{misses * verdict.costs_hits}")
     if faults := [one.rule.name for one in Fault if gauges[one.gauge] > now_s - LATELY_S]:
