@@ -13,6 +13,7 @@ from pathlib import Path
 
 import attrs
 import pytest
+import torch
 from doctor_findings import assert_found, found, look
 from fake_host import GIB, NO_GPU, FakeHost
 
@@ -21,7 +22,7 @@ from umbp.backends.cache.store.packs import FOLDER, Pack
 from umbp.backends.sharing.options import SharedOptions
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.cli.main import main
-from umbp.doctor import store, store_trial
+from umbp.doctor import copy_paths, store, store_trial
 from umbp.doctor.host import Probed
 from umbp.doctor.plan import read_plan
 
@@ -243,6 +244,15 @@ def test_a_password_in_the_url_reaches_no_output(monkeypatch, capsys, url):
 
 def test_a_variable_in_the_folder_is_named():
     assert_found(found("paths", HOST, config("file:///$VOLUME/kv")), "warn", "not expand $VOLUME")
+
+
+@pytest.mark.slow
+def test_the_check_of_copies_leaves_the_store_alone(tmp_path, monkeypatch):
+    monkeypatch.setattr(Folder, "__init__", raising(AssertionError("it has opened the store")))
+    *_, finding = copy_paths.examine(
+        config(tmp_path, total_capacity_bytes="64MiB"), torch.device("cpu")
+    )
+    assert finding.level.value == "ok", finding
 
 
 @pytest.fixture
