@@ -53,10 +53,7 @@ def store(host: Host, plan: EnginePlan) -> Finding:
     with progress_line(sys.stderr) as progress:
         trial = Trial(objects, progress)
         try:
-            is_seen = (
-                is_own or not isinstance(objects, Folder) or trial.step("list", objects.path.exists)
-            )
-            if not is_seen:
+            if not (is_own or url.bucket or trial.step("list", Path(url.path).exists)):
                 return elsewhere
             return _joined(_findings(plan, objects, trial, pays))
         except TrialFailed as error:

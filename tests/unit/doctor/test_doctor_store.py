@@ -273,8 +273,7 @@ def test_the_store_of_a_server_is_checked_only_where_it_can_be_reached(
     tmp_path, monkeypatch, joining
 ):
     assert_found(joining("s3://bucket/kv"), "skip", "has it in s3://bucket/kv; run umbp doctor")
-    assert_found(joining(tmp_path), "skip", "beside the server")
-    Folder(tmp_path).put("epochs/all", b"")
+    assert_found(joining(tmp_path / "kv"), "skip", "beside the server")
     assert_found(joining(tmp_path), "ok", "take up to 32 MiB")
     monkeypatch.setattr(Folder, "put", raising(OSError(errno.EROFS, "read-only")))
     assert_found(joining(tmp_path), "warn", "cannot write", "beside the server")
