@@ -112,7 +112,7 @@ class _NoBytes(Blocks):
         return keys, _NO_BYTES[: len(keys) * chain.object_bytes]
 
     def deliver(self, chain: Chain, piece: memoryview) -> None:
-        self._host.complete_store(self._host.prepare_store([chain]).ticket)
+        self._host.complete_store(self._host.prepare_store([chain]).ticket, joins=False)
 
 
 class _AtOnce(Executor):

@@ -215,7 +215,8 @@ class LocalManager(CacheManager):
                 rejected += pick(chain.keys, new[len(reserved) :])
             return self._issue_ticket(transfer, positions, chain_slots, rejected)
 
-    def complete_store(self, ticket: int, *, is_written: bool = True) -> None:
+    def complete_store(self, ticket: int, *, is_written: bool = True, joins: bool = True) -> None:
+        """Without ``joins``, the caller puts the prompt in order later, by a load or a refresh."""
         with self._lock:
             if (transfer := self._transfers.pop(ticket, None)) is None:
                 return
@@ -226,6 +227,7 @@ class LocalManager(CacheManager):
             self._unpin(transfer)
             if is_written:
                 self._policy.on_store(self._accesses(transfer.chains, transfer.chain_slots))
+            if is_written and joins:
                 self._join_prompts(transfer)
 
     def prepare_load(self, chains: Sequence[Chain], timeout_s: float | None = None) -> Placement:

@@ -6,15 +6,20 @@ memory from the engine.
 """
 
 import threading
+from collections.abc import Iterator
 
 import numpy as np
+import numpy.typing as npt
 
+from umbp.backends.base import Int64Array
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.disk.formats import checksum
 from umbp.backends.cache.disk.segments import new_pages
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.cache.store.packs import PACK_BYTES, SUM_BYTES
 from umbp.errors import BackendError
+
+_Bytes = npt.NDArray[np.uint8]
 
 
 class Damaged(BackendError):
@@ -35,40 +40,57 @@ class Blocks:
 
     def collect(self, chain: Chain) -> tuple[list[bytes], memoryview]:
         """Returns the keys that host memory has, and their pack, until this thread's next call."""
-        size, memory = chain.object_bytes, self._memory
+        size = chain.object_bytes
         step = size + SUM_BYTES
         if len(self._buffer.pages) < step * len(chain.keys):
             self._buffer.pages = new_pages(max(PACK_BYTES, step * len(chain.keys)))
-        pages = self._buffer.pages
-        target, pins = np.frombuffer(pages, np.uint8), self._host.pin_present([chain])
+        pins = self._host.pin_present([chain])
         try:
             keys = [chain.keys[at] for at in pins.positions[0].tolist()]
-            for number, offset in enumerate(pins.offsets[0].tolist()):
-                at = number * step
-                # Unlike a memoryview, numpy lets other threads run meanwhile.
-                target[at : at + size] = memory[offset : offset + size]
-                pages[at + size : at + step] = checksum(keys[number], pages[at : at + size])
+            pack = self._buffer.pages[: step * len(keys)]
+            rows = _rows(pack, size)
+            for some, blocks in self._runs(pins.offsets[0], size):
+                rows[some] = blocks
         finally:
             self._host.complete_load(pins.ticket, is_use=False)
-        return keys, pages[: step * len(keys)]
+        for key, at in zip(keys, range(0, len(pack), step), strict=True):
+            pack[at + size : at + step] = checksum(key, pack[at : at + size])
+        return keys, pack
 
     def deliver(self, chain: Chain, piece: memoryview) -> None:
         """Stores a piece of a pack in host memory, as far as it fits. Raises ``Damaged``."""
-        size, memory = chain.object_bytes, self._memory
+        size = chain.object_bytes
         step = size + SUM_BYTES
         for key, at in zip(chain.keys, range(0, len(piece), step), strict=True):
             if checksum(key, piece[at : at + size]) != piece[at + size : at + step]:
                 raise Damaged("a block in the store has a wrong checksum")
-        source, is_written = np.frombuffer(piece, np.uint8), False
-        space = self._host.prepare_store([chain])
+        space, is_written = self._host.prepare_store([chain]), False
         try:
-            places = zip(space.positions[0].tolist(), space.offsets[0].tolist(), strict=True)
-            for position, offset in places:
-                memory[offset : offset + size] = source[position * step : position * step + size]
+            rows, (positions,) = _rows(piece, size), space.positions
+            rows = rows if len(positions) == len(rows) else rows[positions]
+            for some, blocks in self._runs(space.offsets[0], size):
+                blocks[:] = rows[some]
             is_written = True
         finally:
-            self._host.complete_store(space.ticket, is_written=is_written)
+            self._host.complete_store(space.ticket, is_written=is_written, joins=False)
+
+    def _runs(self, offsets: Int64Array, size: int) -> Iterator[tuple[slice, _Bytes]]:
+        """Yields the objects that follow each other in the pool, with their indexes in ``offsets``.
+
+        Each copy lets other threads run, and getting the GIL back costs more than a small block.
+        """
+        starts, first = offsets.tolist(), 0
+        for end in range(1, len(starts) + 1):
+            if end == len(starts) or starts[end] != starts[end - 1] + size:
+                blocks = self._memory[starts[first] : starts[end - 1] + size]
+                yield slice(first, end), blocks.reshape(end - first, size)
+                first = end
 
     def close(self) -> None:
         """Lets go of the pool's memory. A copy that is under way keeps it until its end."""
         self._memory = np.zeros(0, np.uint8)
+
+
+def _rows(pack: memoryview, size: int) -> _Bytes:
+    """Returns a pack's blocks without their checksums."""
+    return np.frombuffer(pack, np.uint8).reshape(-1, size + SUM_BYTES)[:, :size]

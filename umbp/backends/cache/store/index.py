@@ -1,13 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds the pack of a block by its tag, in 12 bytes a block and without a lock."""
 
+import bisect
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from umbp.backends.cache.store.packs import Pack, Tags, tags_in, tags_of
+from umbp.backends.cache.store.packs import Pack, Tags, tag_of, tags_in, tags_of
 
 _POSITION_BITS: Final = 5
 """A *place* has the number of a pack, and in these bits a position in it. Place 0 is none."""
@@ -15,6 +16,9 @@ _POSITION_BITS: Final = 5
 _RECENT_MIN: Final = 8192
 _RECENT_SHARE: Final = 1 / 128
 """How large the run of recent tags may grow. Each new pack rewrites that run."""
+
+_FEW: Final = 8
+"""For fewer keys, numpy's calls cost more than they save."""
 
 _Places = npt.NDArray[np.uint32]
 _Stamps = npt.NDArray[np.int64]
@@ -50,6 +54,8 @@ class Index:
         self._free: list[int] = []
 
     def has(self, keys: Sequence[bytes]) -> list[bool]:
+        if len(keys) < _FEW:
+            return [self._has(tag_of(key)) for key in keys]
         found: list[bool] = (self._find(tags_of(keys)) > 0).tolist()
         return found
 
@@ -105,6 +111,13 @@ class Index:
 
     def _stamp_at(self, places: _Places) -> _Stamps:
         return self._stamps.take(places >> _POSITION_BITS)
+
+    def _has(self, tag: int) -> bool:
+        for tags, places in self._runs:
+            at = bisect.bisect(tags.data, tag) - 1
+            if at >= 0 and tags.item(at) == tag and self._stamps[places.item(at) >> _POSITION_BITS]:
+                return True
+        return False
 
     def _find(self, tags: Tags) -> _Places:
         places: _Places = np.zeros(len(tags), np.uint32)

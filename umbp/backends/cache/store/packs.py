@@ -103,6 +103,10 @@ def blocks_per_pack(block_bytes: int) -> int:
     return max(1, min(PACK_BLOCKS, PACK_BYTES // block_bytes))
 
 
+def tag_of(key: bytes) -> int:
+    return xxhash.xxh3_64_intdigest(key) >> 64 - 8 * _TAG_BYTES
+
+
 def tags_of(keys: Sequence[bytes]) -> Tags:
     hashes = np.fromiter(map(xxhash.xxh3_64_intdigest, keys), np.uint64, len(keys))
     return hashes >> np.uint64(64 - 8 * _TAG_BYTES)

@@ -153,7 +153,9 @@ class Reader:
         step, done = chain.object_bytes + SUM_BYTES, 0
         span = range(first * step, (first + len(chain.keys)) * step)
         for piece in self._parts.objects.read(path, span, step):
-            some = chain.cut(slice(done, done := done + len(piece) // step))
+            end = done + len(piece) // step
+            parent = chain.keys[done - 1] if done else chain.parent
+            some, done = Chain(chain.keys[done:end], chain.object_bytes, parent), end
             self._blocks.deliver(some, piece)
             self.promoted.update(some.keys)
         if done < len(chain.keys):
