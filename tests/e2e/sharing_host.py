@@ -96,9 +96,9 @@ class Host(contextlib.ExitStack):
         process.start(settings, self._engines.models)
         return process
 
-    def serve(self, *flags):
+    def serve(self, *flags, program=("-m", "umbp")):
         """Runs ``umbp serve shared`` at ``address``, and waits until it listens."""
-        command = [sys.executable, "-m", "umbp", "serve", "shared", "--address", self.address]
+        command = [sys.executable, *program, "serve", "shared", "--address", self.address]
         server = subprocess.Popen([*command, f"--capacity-bytes={CAPACITY_BYTES}", *flags])
         self.callback(server.wait)
         self.callback(server.kill)

@@ -90,6 +90,10 @@ class S3Server(contextlib.ExitStack):
 
     def start(self) -> None:
         """Starts the server with the objects that it had, and waits until it takes writes."""
+        self.launch()
+        self.await_writes()
+
+    def launch(self) -> None:
         assert self._process is None
         flags = (
             f"-dir=/tmp -ip={self.host.address} -master.telemetry=false -master.raftHashicorp "
@@ -108,6 +112,8 @@ class S3Server(contextlib.ExitStack):
                 stdout=log,
                 stderr=log,
             )
+
+    def await_writes(self) -> None:
         give_up_s = time.monotonic() + PATIENCE_S
         while not self.call(self._is_ready):
             is_starting = self._process.poll() is None and time.monotonic() < give_up_s

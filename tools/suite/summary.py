@@ -18,6 +18,7 @@ NEEDS_MORE = (
     "tests/ops/",
     "tests/distributed/test_nodes_on_hosts.py",
     "tests/e2e/test_engine_hosts.py",
+    "tests/e2e/test_engine_store.py",
     "tests/tools/test_run_tests.py::test_the_workflow",
     "tests/unit/backends/cache/store/test_bucket.py",
     "tests/unit/sizing/test_span_files.py",
