@@ -67,6 +67,9 @@ DETOUR: Final = "tests/unit/backends/mori/test_detour.py"
 CHECKED: Final = "tests/unit/backends/mori/test_checked_transfers.py"
 SHARED_ENGINES: Final = "tests/unit/backends/sharing/test_shared_engines.py"
 SHARED_FAULTS: Final = "tests/unit/backends/sharing/test_shared_faults.py"
+STORE: Final = "tests/unit/backends/cache/store/test_store_pool.py"
+STORE_RESETS: Final = "tests/unit/backends/cache/store/test_store_resets.py"
+NEW_REPLICAS: Final = "tests/cases/test_new_replicas.py"
 FOREIGN: Final = "tests/cases/test_foreign_scheduler.py"
 WATCH_MACHINE: Final = "tests/property/test_watch_machine.py"
 STREAMS: Final = "tests/unit/backends/copying/test_streams.py"
@@ -2108,8 +2111,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "sizing's times: a guessed unit raises no doubt",
-        "if span.is_guessed:",
-        "if False:",
+        "if span.is_guessed:\n",
+        "if False:\n",
         ("tests/unit/cli/test_size_times.py::test_a_guess_that_matters_begins_the_advice[ms]",),
     ),
     Mutant(
@@ -4475,5 +4478,101 @@ MUTANTS: Final = (
         'if line["event"] == "AdmissionAsked" and transitions and',
         "if False and transitions and",
         ("tests/unit/compat/test_old_traces.py",),
+    ),
+    Mutant(
+        "the store: a block's checksum is not compared",
+        "if checksum(key, piece[at : at + size]) != piece[at + size : at + step]:",
+        "if False:",
+        (f"{STORE}::test_a_harmed_pack_is_a_miss_until_a_host_has_computed_it_again",),
+    ),
+    Mutant(
+        "the store: a short pack counts as read",
+        "if done < len(chain.keys):",
+        "if False:",
+        (f"{STORE}::test_a_harmed_pack_is_a_miss_until_a_host_has_computed_it_again",),
+    ),
+    Mutant(
+        "the store: blocks of a failed load count as present",
+        "self._parts.listing.hide({one.path for one in ranges})",
+        "pass",
+        (f"{STORE}::test_a_harmed_pack_is_a_miss_until_a_host_has_computed_it_again",),
+    ),
+    Mutant(
+        "the store: a pool that is cut off keeps finding blocks",
+        "in self.scopes and not self.is_late",
+        "in self.scopes",
+        (f"{STORE}::test_a_pool_that_cannot_read_the_epoch_hides_the_store",),
+    ),
+    Mutant(
+        "the store: any old file is deleted",
+        "path < old and packs.is_unfinished(path)",
+        "path < old",
+        (f"{STORE}::test_what_nobody_has_used_for_a_week_is_deleted_and_no_file_of_the_user",),
+    ),
+    Mutant(
+        "the store: packs in use are not renewed",
+        'if "" < one <= last_old and',
+        "if False and",
+        (f"{STORE}::test_two_hosts_stay_below_the_capacity_and_keep_the_prompt_in_use",),
+    ),
+    Mutant(
+        "the store: a host stamps packs by its own clock alone",
+        "return wall_ms + lead_ms",
+        "return wall_ms",
+        (f"{STORE}::test_hosts_whose_clocks_differ_find_each_others_packs",),
+    ),
+    Mutant(
+        "the store: a late pack is never listed",
+        "self._swept_ms - _RECENT_MS",
+        "self._swept_ms",
+        (f"{STORE}::test_a_pack_that_a_listing_shows_late_is_found",),
+    ),
+    Mutant(
+        "the store: one sample switches it off",
+        "(*self._samples[-1:], rate) if rate",
+        "(rate, rate) if rate",
+        (f"{STORE}::test_one_slow_sample_does_not_switch_a_store_off",),
+    ),
+    Mutant(
+        "the store: it is read ahead although it is too slow",
+        "[False] * len(keys) if self._pace.is_too_slow else self.contains(keys)",
+        "self.contains(keys)",
+        (f"{STORE}::test_a_store_that_is_too_slow_is_left_alone_until_it_is_fast",),
+    ),
+    Mutant(
+        "the store: a reset waits for no engine",
+        "if self._tokens.isdisjoint(one.tokens)]",
+        "if False]",
+        (f"{STORE_RESETS}::test_a_reset_names_a_host_that_is_cut_off_and_reaches_it_later",),
+    ),
+    Mutant(
+        "the store: a reset does not wait for engines without a record",
+        "self._written_s + LATE_S - time.monotonic()",
+        "0.0",
+        (f"{STORE_RESETS}::test_a_host_that_no_listing_shows_has_the_reset_all_the_same",),
+    ),
+    Mutant(
+        "the store: a token that comes back is used",
+        "self._ended |= set(self._tokens) - set(tokens)",
+        "pass",
+        (f"{STORE_RESETS}::test_no_harm_to_a_token_brings_an_ended_epoch_back",),
+    ),
+    Mutant(
+        "the store: a failed reset is forgotten",
+        "self._must_reset |= self._user.take_reset()",
+        "self._must_reset = self._user.take_reset()",
+        (f"{STORE_RESETS}::test_a_reset_while_the_store_is_down_fails_and_is_made_up_for",),
+    ),
+    Mutant(
+        "the store: a server confirms a reset before its engines",
+        "return None\n        return any(one.keeps_kv",
+        "followers = set()\n        return any(one.keeps_kv",
+        (f"{STORE_RESETS}::test_a_server_confirms_a_reset_only_after_its_engines",),
+    ),
+    Mutant(
+        "the store: a warm-up request makes a replica read everything",
+        "if prefill.is_settled or not tokens_per_s:",
+        "if prefill.is_known or not tokens_per_s:",
+        (f"{NEW_REPLICAS}::test_the_speed_of_earlier_replicas_decides",),
     ),
 )

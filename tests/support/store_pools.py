@@ -114,7 +114,9 @@ class StoreHost(DiskRig):
 
     def end(self, keys, prefill=None):
         """Tells the pool that a prompt's request has ended."""
-        self.pool.refresh(Prefix(keys, PrefixUse.IDLE, "r", 1.0, prefill=prefill)).result()
+        self.pool.refresh(Prefix(keys, PrefixUse.IDLE, "r", 1.0)).result()
+        if prefill is not None:
+            self.pool.refresh(Prefix((), prefill=prefill)).result()
 
     def write(self, keys):
         """Stores a prompt, ends its request, and waits until nothing is left to write."""

@@ -301,7 +301,7 @@ class MemoryBackend(Backend):
                 f"option load_async is false and {name} is set: a step would wait for the {what}; "
                 "remove load_async"
             )
-        if options.store_url:
+        if options.store_url and site.has_workers:
             StoreUrl.parse(options.store_url).check()
         disk.require_plausible(options.disk_capacity_bytes, site.rank_count)
         options.check_host(site)

@@ -242,7 +242,7 @@ class Prefix:
         ignores_disk: Whether the result should count an object as missing if only the disk has it.
             umbp sets this while the disk is slow to read, and then stores the object in host memory
             again.
-        prefill: For ``IDLE``, if the pool has a disk and the engine has measured this.
+        prefill: A pool with a disk gets this now and then, in a refresh without keys.
     """
 
     keys: Sequence[bytes]

@@ -158,7 +158,7 @@ class StepMetadata(KVConnectorMetadata):
     only_copies: bool = False  # The step copies blocks, but has no pass that its result waits for.
     reset_job_id: int = 0  # Transfers up to this id are older than vLLM's last reset.
     empties_disk: bool = False  # The first step after this engine has reset a pool with a disk.
-    prefill: PrefillRate | None = None  # For the refreshes of a pool with a disk.
+    prefill: PrefillRate | None = None  # Now and then, for a pool with a disk.
     shuts_down: bool = False  # The engine runs this step only to finish its stores.
     # These fields are for ``umbp.connector.worker.changes``.
     was_reset: bool = False  # A request wants to start after a reset, so the weights may be new.

@@ -253,7 +253,7 @@ def read_plan(  # noqa: PLR0913 - keyword-only
         site = HostSite(
             rank_count=rank_count, has_workers=False, load_async=checked.options.load_async
         )
-        checked.backend.check_host(_without_bucket(checked.backend_options), site)
+        checked.backend.check_host(checked.backend_options, site)
     except UmbpError as error:
         checked = None
         problem = one_line(error)
@@ -272,11 +272,6 @@ def read_plan(  # noqa: PLR0913 - keyword-only
         problem=problem,
         file=file,
     )
-
-
-def _without_bucket(options: Any) -> Any:
-    """The store's own check asks for obstore and credentials. ``umbp size`` needs neither."""
-    return attrs.evolve(options, store_url="/") if getattr(options, "store_url", "") else options
 
 
 def _rank_count(file: ConfigFile, tensor_ranks: int) -> int:

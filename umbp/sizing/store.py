@@ -135,7 +135,7 @@ class StoreAdvice:
                 + f"; all {engines:,} together, {total}" * (engines > 1)
                 + "."
             )
-        if span.is_guessed:
+        if span.is_guessed:  # The rates depend on the unit.
             yield "These rates take the log's times for seconds; see --time-format."
 
     def _on_speed(self, size: int) -> Iterator[str]:

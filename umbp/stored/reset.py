@@ -48,8 +48,8 @@ _ENGINES_S: Final = 20.0
 
 _OTHER_POOLS: Final = (
     "for another pool, name the value of its option disk_path, store_url or address; the backends "
-    "embedded and memory without a disk are cleared only by a restart, and distributed by a "
-    "restart with a new key_namespace"
+    "embedded and memory without a disk or a store are cleared only by a restart, and distributed "
+    "by a restart with a new key_namespace"
 )
 _KEEPS_KV: Final = (
     "umbp cannot empty vLLM's own prefix cache in {}, because of --scheduler-cls or "

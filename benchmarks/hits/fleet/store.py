@@ -233,7 +233,6 @@ def without_threads(scale: float) -> Iterator[None]:
             (health.logger, "disabled", True),
             (writer, "WRITERS", 1),  # It has the whole link.
             (packs, "PACK_BYTES", max(1, int(packs.PACK_BYTES / scale))),
-            (reader, "_TELLING_BYTES", max(1, int(reader._TELLING_BYTES / scale))),
         ):
             stack.enter_context(mock.patch.object(module, name, value))
         yield

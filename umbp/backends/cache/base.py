@@ -218,8 +218,8 @@ class Tier(Copies, Protocol):
         Higher priorities are written first. Without one, the objects get the highest so far.
         """
 
-    def note_prefill(self, key: bytes, prefill: PrefillRate) -> None:
-        """Tells the tier how fast the engine that uses this key computes KV."""
+    def note_prefill(self, prefill: PrefillRate) -> None:
+        """Tells the tier how fast an engine of the pool computes KV."""
         return
 
     def promote(self, chain: Chain, deadline_s: float) -> None:

@@ -105,11 +105,12 @@ class TieredManager(CacheManager):
         self.tier.write_behind(chains, is_reuse=True)
 
     def refresh(self, prefix: Prefix, timeout_s: float | None = None) -> list[bool]:
+        if prefix.prefill is not None:
+            self.tier.note_prefill(prefix.prefill)
+            return []
         if is_news := not self._prefetcher.knows(prefix):
             self._prefetcher.note(prefix)
         keys, is_waiting = prefix.keys, prefix.use is PrefixUse.WAITING
-        if prefix.prefill is not None and keys:
-            self.tier.note_prefill(keys[0], prefix.prefill)
         needs_tier = is_waiting and self._prefetcher.needs_tier(prefix)
         in_host = self.host.refresh(prefix, timeout_s, is_all=not needs_tier)
         if is_waiting:

@@ -3,9 +3,9 @@
 
 import itertools
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from math import ceil
 from typing import Final, TypeAlias
 
 import attrs
@@ -31,6 +31,9 @@ need not keep such a prompt."""
 _RECENT_REQUESTS: Final = 64
 """How many recent requests give the prompt length for which umbp compares read and prefill time."""
 
+_NEWS_SHARE, _TELL_S = 0.1, 30.0
+"""The pools get the speed of prefill after this change, or this time. A server may be new."""
+
 Search: TypeAlias = Callable[[Sequence[BoolArray], int], Hit]
 """A function that returns the hit up to a token position, given each group's usable blocks."""
 
@@ -55,9 +58,6 @@ class DiskHits:
     """Shortens hits whose blocks take longer to read from disk than to compute.
 
     It learns both times as the engine runs. With ``restores_all``, it only warns of such hits.
-
-    Attributes:
-        prefill_rate: For prompts of recent lengths. None until the engine has measured it.
     """
 
     _core: Core
@@ -71,7 +71,8 @@ class DiskHits:
     def __attrs_post_init__(self) -> None:
         self.reads = DiskReads(self._core)
         self._block_s: dict[int, Mapping[int, float]] = {}  # By rank, then by group.
-        self.prefill_rate = PrefillRate(0, 0) if self._restores_all else None
+        self._rate = PrefillRate(0, 0) if self._restores_all else None
+        self._told_tokens_per_s, self._told_s = 0, -math.inf
         self._block_bytes: dict[int, Mapping[int, int]] = {}
         self._expected_tokens_per_s = 0
         self._lengths: deque[int] = deque(maxlen=_RECENT_REQUESTS)
@@ -87,8 +88,8 @@ class DiskHits:
     def judge_reads(self, tokens: int) -> bool:
         """Returns whether the disk reads prompts of recent lengths too slowly, compared to prefill.
 
-        First adds ``tokens``, the length of a finished request, to the recent lengths, and updates
-        ``prefill_rate``. Returns False until both times are known, and with ``restores_all``.
+        First adds ``tokens``, the length of a finished request, to the recent lengths. Returns
+        False until both times are known, and always with ``restores_all``.
         """
         self._lengths.append(tokens)
         self._prefill.time_steps()
@@ -98,10 +99,20 @@ class DiskHits:
         tokens = sum(one * one for one in self._lengths) // max(1, sum(self._lengths))
         full = [group for group in self._rules.groups if group.needs_all_blocks]
         counts = {one.index: tokens / one.block_tokens for one in full} | self._rules.tail_counts()
-        if compute_s := self._prefill.predict_s(0, tokens):
+        if compute_s := self._compute_s(0, tokens):
             size_bytes = _largest(counts, self._block_bytes.values())
-            self.prefill_rate = PrefillRate(ceil(tokens / compute_s), int(size_bytes / compute_s))
+            self._rate = PrefillRate(round(tokens / compute_s), int(size_bytes / compute_s))
         return _largest(counts, self._block_s.values()) > _QUICK_SHARE * compute_s
+
+    def take_prefill_rate(self) -> PrefillRate | None:
+        """Returns the speed of prefill for recent prompts, if the pools should get it now."""
+        if (rate := self._rate) is None:
+            return None
+        is_news = abs(rate.tokens_per_s - self._told_tokens_per_s) > _NEWS_SHARE * rate.tokens_per_s
+        if not is_news and self._clock() < self._told_s + _TELL_S:
+            return None
+        self._told_tokens_per_s, self._told_s = rate.tokens_per_s, self._clock()
+        return rate
 
     def paying(self, context: RequestContext, whole: Hit, found: DiskAnswer, search: Search) -> Hit:
         """Returns the hit ``whole``, or a shorter one if computing the rest beats reading the disk.
@@ -168,9 +179,12 @@ class DiskHits:
         return _largest(counts, self._block_s.values())
 
     def _compute_s(self, begin: int, end: int) -> float:
-        if self._prefill.is_known:
-            return self._prefill.predict_s(begin, end)
-        return (end - begin) / self._expected_tokens_per_s
+        """Predicts a prefill. Until it is measured well, the speed of earlier engines counts."""
+        prefill, tokens_per_s = self._prefill, self._expected_tokens_per_s
+        own_s = prefill.predict_s(begin, end) if prefill.is_known else math.inf
+        if prefill.is_settled or not tokens_per_s:
+            return own_s
+        return min(own_s, (end - begin) / tokens_per_s)
 
     def _room(self, context: RequestContext) -> Room:
         share = missing_blocks(self._rules, context.source) / self._block_count
@@ -182,7 +196,7 @@ class DiskHits:
             self._has_warned = True
             logger.warning(
                 "loading from disk is slower than prefill: %.2f s against %.2f s for %d tokens, "
-                "so %s; use a faster disk or more host memory",
+                "so %s; use a faster disk or store, or more host memory",
                 read_s,
                 compute_s,
                 whole.end_tokens - best.end_tokens,

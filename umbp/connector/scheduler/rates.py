@@ -26,6 +26,7 @@ take twice as long, and that is no reason to pause."""
 _DECAY: Final = 0.7
 _STEPS_KEPT: Final = 9
 _STEPS_NEEDED: Final = 3
+_FILLING_TOKENS: Final = 2048
 
 
 class CopyRate:
@@ -156,6 +157,11 @@ class PrefillTimes:
     @property
     def is_known(self) -> bool:
         return bool(self._steps)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether a step was large enough to fill a GPU. Smaller ones make prefill seem slow."""
+        return self._most_tokens >= _FILLING_TOKENS
 
     def note(self, tokens: int, position: float, seconds: float) -> None:
         """Records a step's seconds per token at ``position``, the mean position of its tokens.

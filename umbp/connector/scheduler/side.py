@@ -480,8 +480,8 @@ class SchedulerSide:
         if self._explainer is not None:
             self._explainer.refused(message.refused)
         self._link.add_refreshes(message, computes, starts.any_computes)
-        if message.refreshes and self._disk is not None:
-            message.prefill = self._disk.prefill_rate
+        if self._disk is not None:
+            message.prefill = self._disk.take_prefill_rate()
         message.shuts_down = not core.store_queue.is_limited
         message.reset_job_id = self._resets.last_job_id
         message.was_reset = core.queue.weight_checks.tells_of_reset(message.number)

@@ -4,6 +4,7 @@
 A *refresh* names the blocks of one prefix and their use, which sets their order of eviction.
 """
 
+import contextlib
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -62,9 +63,6 @@ class Refresher:
 
     ``make_keys`` returns this rank's keys for an epoch and the blocks of one group. ``may_ask``
     says whether a step may call ``pool.contains``, to leave out other ranks' keys of absent blocks.
-
-    Attributes:
-        prefill: See ``Prefix``.
     """
 
     def __init__(
@@ -76,7 +74,6 @@ class Refresher:
         *,
         may_ask: bool = True,
     ) -> None:
-        self.prefill: PrefillRate | None = None
         self._may_ask = may_ask
         self._rank = rank
         self._topology = topology
@@ -100,13 +97,12 @@ class Refresher:
             present = self._pool.refresh(
                 Prefix(
                     keys,
-                    use := PrefixUse(plan.use),
+                    PrefixUse(plan.use),
                     plan.request_id,
                     plan.priority,
                     plan.tail_counts or {},
                     plan.is_renewal,
                     plan.ignores_disk,
-                    self.prefill if use is PrefixUse.IDLE else None,
                 )
             )
         except BackendError as error:
@@ -114,6 +110,11 @@ class Refresher:
             return
         if (plan.check_id or plan.hash_indexes) and present is not None:
             self._checks.append(_Check(plan, groups, hash_indexes, present))
+
+    def tell(self, prefill: PrefillRate) -> None:
+        """Tells the pool how fast the engine computes KV, by a refresh without keys."""
+        with contextlib.suppress(BackendError):
+            self._pool.refresh(Prefix((), prefill=prefill))
 
     def take_reports(self) -> tuple[list[RankLoss], list[RankFinds]]:
         """Returns the results of the refreshes that the pool has finished since the last call.

@@ -180,7 +180,9 @@ class WorkerSide:
         if metadata.shuts_down and isinstance(self._pool, WritesBehind):
             self._pool.begin_shutdown()
         if self._manages_pool:
-            self._refreshes, self._refresher.prefill = metadata.refreshes, metadata.prefill
+            self._refreshes = metadata.refreshes
+            if metadata.prefill is not None:
+                self._refresher.tell(metadata.prefill)
         self._is_idle, self._unread = metadata.is_idle, metadata.unread
         for plan in metadata.loads:
             if plan.overlap is None:

@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import FIRST_EXCEPTION, Future, wait
 from functools import partial
 from typing import Final
@@ -33,6 +33,7 @@ from umbp.backends.cache.disk.segments import new_pages
 from umbp.backends.cache.disk.store import Damaged
 from umbp.backends.cache.disk.writer import RETRY_S, Writer
 from umbp.backends.cache.manager import LocalManager
+from umbp.backends.cache.read_turns import ReadTurns
 from umbp.backends.shared_epoch import EpochStart
 from umbp.errors import BackendError
 from umbp.utils.threads import DaemonExecutor, Thread
@@ -72,9 +73,8 @@ class DiskTier(Tier):
         self._catalog = self._writer.catalog
         self._is_read_only = False
         self._top_priority = 0.0
-        self._being_read: set[bytes] = set()
-        self._read_sizes: list[int] = []
-        self._read_ended = threading.Condition()
+        self._turns = ReadTurns(self._depth.has_room)
+        self._lock = threading.Lock()
         self._readers = DaemonExecutor(READERS, "umbp-disk-read")
         self._read_bytes = 0
         host.copies = self
@@ -252,7 +252,7 @@ class DiskTier(Tier):
     def _call_bytes(self, chain: Chain) -> int:
         depth = self._depth
         # A chain also gets the readers of engines that read nothing.
-        idle_count = max(READERS, depth.calls_max - len(self._read_sizes))
+        idle_count = max(READERS, depth.calls_max - len(self._turns.sizes))
         part_bytes = len(chain.keys) * chain.object_bytes // idle_count
         spread_bytes = max(part_bytes, CALL_BYTES // depth.engine_count)
         # The readers share the disk, and a slow disk must not seem to stall.
@@ -266,33 +266,9 @@ class DiskTier(Tier):
         except RuntimeError as error:
             raise BackendError(f"the disk cannot be read: {error}") from error
 
-    @contextlib.contextmanager
-    def _turn_to_read(self, keys: Sequence[bytes], object_bytes: int) -> Iterator[None]:
-        """Waits until the queue depth allows a read, and no other thread reads these objects.
-
-        All ranks ask for the same objects at once. The ``with`` block counts as a running read.
-        """
-        sizes, size_bytes = self._read_sizes, len(keys) * object_bytes
-
-        def may_begin() -> bool:
-            has_room = self._depth.has_room(len(sizes), sum(sizes))
-            return has_room and self._being_read.isdisjoint(keys)
-
-        with self._read_ended:
-            self._read_ended.wait_for(may_begin)
-            self._being_read.update(keys)
-            sizes.append(size_bytes)
-        try:
-            yield
-        finally:
-            with self._read_ended:
-                self._being_read.difference_update(keys)
-                sizes.remove(size_bytes)
-                self._read_ended.notify_all()
-
     def _read(self, chain: Chain, bounce: BounceBuffer) -> None:
         size, is_written = chain.object_bytes, False
-        with self._turn_to_read(chain.keys, size):
+        with self._turns.taking(chain.keys, size):
             placement = self._host.prepare_store([chain])
             try:
                 if keys := [chain.keys[at] for at in placement.positions[0].tolist()]:
@@ -303,7 +279,7 @@ class DiskTier(Tier):
                         )
                         bounce.deliver(offsets, size)
                     self.promoted.update(keys)
-                    with self._read_ended:
+                    with self._lock:
                         self._read_bytes += size * len(keys)
                 is_written = True
             finally:
@@ -313,11 +289,11 @@ class DiskTier(Tier):
         pages, step = memoryview(b""), padded(size)
         count = objects_per_call(size, self.bytes_within(_SAMPLE_S / self._depth.calls_max))
         while keys and time.monotonic() < end_s and self._bounce is not None:
-            with self._read_ended:
+            with self._lock:
                 some = [keys.popleft() for _ in range(min(count, len(keys)))]
             if len(pages) < step * len(some):
                 pages = new_pages(step * len(some))
             targets = [pages[at * step : (at + 1) * step] for at in range(len(some))]
-            with self._turn_to_read(some, size), self._rate.reading(size * len(some)):
+            with self._turns.taking(some, size), self._rate.reading(size * len(some)):
                 self._store.read(self._catalog.as_stored(some), targets, size)
             count = min(2 * count, objects_per_call(size))

@@ -73,8 +73,8 @@ class Folder(Objects):
         piece_bytes = max(1, _PIECE_BYTES // step) * step
         if len(self._buffer.pages) < piece_bytes:
             self._buffer.pages = new_pages(max(piece_bytes, _PIECE_BYTES))
-        file = os.open(self._root + path, _READ)
-        try:
+        with _stale_as_gone(), open(os.open(self._root + path, _READ), "rb", 0) as opened:
+            file = opened.fileno()
             if is_sample:
                 os.posix_fadvise(file, span.start, len(span), os.POSIX_FADV_DONTNEED)
             for at in range(span.start, span.stop, piece_bytes):
@@ -82,8 +82,6 @@ class Folder(Objects):
                 if os.preadv(file, [piece], at) < len(piece):
                     return
                 yield piece
-        finally:
-            os.close(file)
 
     def put(self, path: str, data: bytes | memoryview, *, is_durable: bool = False) -> None:
         target = self._prepare(path)
@@ -108,7 +106,7 @@ class Folder(Objects):
 
     def delete(self, paths: Sequence[str]) -> None:
         for path in paths if self._exists() else ():
-            with contextlib.suppress(FileNotFoundError):
+            with contextlib.suppress(FileNotFoundError), _stale_as_gone():
                 os.unlink(self._root + path)
         # Deepest first, and never ``packs`` itself.
         folders = {one for path in paths for one in PurePath(path).parents[:-2]}
@@ -124,7 +122,11 @@ class Folder(Objects):
         return room_bytes(volume.total, left, others, is_node=self._is_node)
 
     def _walk(self, folder: str, after: str) -> Iterator[str]:
-        with contextlib.suppress(FileNotFoundError), os.scandir(self._root + folder) as entries:
+        with (
+            contextlib.suppress(FileNotFoundError),
+            _stale_as_gone(),
+            os.scandir(self._root + folder) as entries,
+        ):
             for entry in entries:
                 path = f"{folder}/{entry.name}"
                 if path > after and entry.is_file(follow_symlinks=False):
@@ -170,6 +172,17 @@ class Folder(Objects):
         has_moved = self._checked is not None and nearest.stat().st_dev != self._checked.st_dev
         if point := volume if has_moved else unmounted_point(volume):
             raise OSError(errno.ENODEV, f"no volume is mounted at {point}; mount it")
+
+
+@contextlib.contextmanager
+def _stale_as_gone() -> Iterator[None]:
+    """NFS has an error of its own for what another host has deleted."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno != errno.ESTALE:
+            raise
+        raise FileNotFoundError(errno.ENOENT, error.strerror) from error
 
 
 def _identity(found: os.stat_result) -> tuple[int, ...]:

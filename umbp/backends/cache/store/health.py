@@ -79,7 +79,7 @@ class Health:
             DISK_IS_STORE: 1,
             DISK_READ_RATE: pace.reads.bytes_per_s,
             DISK_RELIABLE_BYTES: int(capacity_bytes * self._parts.share) if is_reliable else 0,
-            DISK_PREFILL_RATE: pace.prefill.tokens_per_s if pace.prefill else 0,
+            DISK_PREFILL_RATE: pace.expected.tokens_per_s if pace.expected else 0,
             **state_gauges(self.state),
         }
 

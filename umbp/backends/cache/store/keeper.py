@@ -29,7 +29,7 @@ _BATCH: Final = 16_384
 _STRETCH, _PAUSE_S = 512, 0.0002
 """After this many paths, a listing lets vLLM's thread have the GIL."""
 
-_FULL_S, _FULL_SHARE = 60.0, 0.9
+_FULL_S, _FULL_SHARE = 10.0, 0.9
 """How long the store stays this far below the size at which its storage was full."""
 
 
@@ -59,10 +59,10 @@ class Keeper:
         self._recent_s = self._whole_s = self._again_s = self._full_s = -math.inf
         self._full_bytes = 0
         self._has_ended = False
+        self._unfinished: list[str] = []  # The files that killed writers have left.
 
     def serve(self, namespace: bytes) -> None:
         self.namespaces |= {namespace}
-        self._recent_s = -math.inf
 
     def serves(self, key: bytes) -> bool:
         """Returns whether a key's epoch was the store's a moment ago."""
@@ -94,33 +94,32 @@ class Keeper:
     def sweep(self) -> None:
         """Lists older packs if that is due, measures the rates, and deletes packs."""
         listing, now_s = self._listing, self._clock()
-        if is_due := now_s >= self._recent_s:
+        if now_s >= self._recent_s:
             newest_ms = self._newest_ms()
             self._list(packs.path_at(self._swept_ms - _RECENT_MS))
             self._swept_ms, self._recent_s = newest_ms, now_s + _RECENT_S
-        self._measure(is_due=is_due)
         if is_whole := now_s >= self._whole_s:
-            unfinished = self._list_whole()
-            self._measure(is_due=False)
+            # The newest packs need not wait for a long listing.
+            with contextlib.suppress(OSError):
+                self._measure()
+            self._whole_s = now_s + _RECENT_S
+            self._list_whole()
         if is_whole or self._has_ended:
             self._doom_ended()
         listing.capacity_bytes = self._room_bytes()
-        if due := listing.due():
-            self._objects.delete(due)
-            listing.forget(due)
+        with contextlib.ExitStack() as stack:
+            stack.callback(self._measure)  # Also if this host may not delete.
+            if due := listing.due():
+                self._objects.delete(due)
+                listing.forget(due)
         self.swept_s = now_s
         if is_whole:
-            self._objects.delete(unfinished)
+            self._objects.delete(self._unfinished)
             remove_dead(self._objects, {path.split("-")[3][:8] for path in _paced(listing.paths())})
 
-    def _measure(self, *, is_due: bool) -> None:
-        if self._listing.index.block_count and (is_due or self._pace.prefill is None):
-            for namespace in self.namespaces:
-                self._pace.load(namespace)
-        with contextlib.suppress(OSError):  # The next write reports a fault.
-            self._pace.save()
+    def _measure(self) -> None:
         try:
-            self._pace.sample()
+            self._pace.tend(self.namespaces)
         except FileNotFoundError:
             self.note_missing()
 
@@ -158,8 +157,7 @@ class Keeper:
             self.has_work.set()
         return others
 
-    def _list_whole(self) -> list[str]:
-        """Returns the files that killed writers have left."""
+    def _list_whole(self) -> None:
         begun_s, missing = self._clock(), set(self._listing.paths())
         others = self._list("", missing)
         self._listing.forget(missing)
@@ -167,7 +165,7 @@ class Keeper:
         self._whole_s = now_s + _WHOLE_S
         self._again_s = now_s + (now_s - begun_s) / _WHOLE_SHARE
         old = packs.path_at(self._listing.now_ms() - int(1000 * DEAD_S))
-        return [path for path in others if path < old and packs.is_unfinished(path)]
+        self._unfinished = [path for path in others if path < old and packs.is_unfinished(path)]
 
     def _doom_ended(self) -> None:
         """Dooms the packs that resets of this pool's namespaces have ended."""

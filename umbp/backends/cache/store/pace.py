@@ -4,7 +4,7 @@
 import contextlib
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -29,72 +29,91 @@ _STALE_S: Final = 30.0
 _DOUBT_S: Final = 2.0
 _NEWS_SHARE: Final = 0.25
 _SAVE_S: Final = 10.0
-_SAMPLED_PACKS: Final = 64
+_SAMPLED_PACKS: Final = 256
+_DECODER: Final = msgspec.json.Decoder(PrefillRate)
 
 
 class Pace:
     """Knows a store's read rate and the speed of prefill. One thread calls ``tend``.
 
     Attributes:
-        reads: Times the reads of loads that are large enough to show the rate.
-        prefill: As an engine of this pool has measured it, or else as the store has it.
+        reads: Times the reads of loads that are long enough to show the rate.
+        expected: The speed of prefill that earlier engines have left in the store.
         wants_sample: Whether a lookup has found blocks that no load has read.
     """
 
     def __init__(self, objects: Objects, listing: Listing, clock: Callable[[], float]) -> None:
         self.reads = ReadRate(clock)
-        self.prefill: PrefillRate | None = None
+        self.expected: PrefillRate | None = None
         self.wants_sample = self.is_too_slow = False
         self._objects, self._listing, self._clock = objects, listing, clock
-        self._own: tuple[bytes, PrefillRate] | None = None
-        self._saved: PrefillRate | None = None
-        self._sampled_s = self._saved_s = -math.inf
+        self._own: PrefillRate | None = None
+        self._saved_tokens_per_s = 0
+        # The better of two counts, because one sample may meet a stall.
+        self._samples: tuple[int, ...] = ()
+        self._sampled_s = self._saved_s = self._loaded_s = -math.inf
 
-    def note_prefill(self, namespace: bytes, prefill: PrefillRate) -> None:
-        self._own, self.prefill = (namespace, prefill), prefill
-        self._judge()
+    @property
+    def prefill(self) -> PrefillRate | None:
+        """As an engine of this pool has measured it, or else as expected."""
+        return self._own or self.expected
 
-    def load(self, namespace: bytes) -> None:
-        """Takes the speed of prefill from the store, unless an engine has told its own."""
-        if self._own is None:
-            with contextlib.suppress(FileNotFoundError, msgspec.MsgspecError):
-                saved = self._objects.get(f"{FOLDER}/{namespace.hex()}")
-                self.prefill = self.prefill if self._own else _DECODER.decode(saved)
-            self._judge()
+    def note_prefill(self, prefill: PrefillRate) -> None:
+        self._own = prefill
+        self.is_too_slow = self._is_too_slow(max(self._samples, default=0))
 
-    def save(self) -> None:
-        """Leaves the speed of prefill in the store, if it is news."""
-        if self._own is None or self._listing.rank or self._clock() < self._saved_s + _SAVE_S:
-            return
-        namespace, prefill = self._own
-        before = self._saved.tokens_per_s if self._saved else 0
-        if abs(prefill.tokens_per_s - before) > _NEWS_SHARE * prefill.tokens_per_s > 0:
+    def tend(self, namespaces: Iterable[bytes]) -> None:
+        """Exchanges the speed of prefill with the store, and samples its rate if that is due."""
+        if self._own is not None:
+            with contextlib.suppress(OSError):  # The next pack reports the fault.
+                self._save(namespaces, self._own)
+        elif self._listing.index.block_count:
+            self._load(namespaces)
+        if self._needs_sample():
+            self._sample()
+        self.is_too_slow = self._is_too_slow(max(self._samples, default=0))
+
+    def _is_too_slow(self, bytes_per_s: int) -> bool:
+        factor = _RECOVERED if self.is_too_slow else TOO_SLOW
+        return self.prefill is not None and 0 < factor * bytes_per_s < self.prefill.bytes_per_s
+
+    def _load(self, namespaces: Iterable[bytes]) -> None:
+        if self.expected is None or self._clock() > self._loaded_s + _STALE_S:
+            self._loaded_s = self._clock()
+            for namespace in namespaces:
+                with contextlib.suppress(FileNotFoundError, msgspec.MsgspecError, ValueError):
+                    found = _DECODER.decode(self._objects.get(f"{FOLDER}/{namespace.hex()}"))
+                    if 0 < found.tokens_per_s < 1 << 50 and 0 <= found.bytes_per_s < 1 << 50:
+                        self.expected = found
+
+    def _save(self, namespaces: Iterable[bytes], prefill: PrefillRate) -> None:
+        change = abs(prefill.tokens_per_s - self._saved_tokens_per_s)
+        is_news = change > _NEWS_SHARE * prefill.tokens_per_s > 0
+        if is_news and not self._listing.rank and self._clock() > self._saved_s + _SAVE_S:
             self._saved_s = self._clock()
-            self._objects.put(f"{FOLDER}/{namespace.hex()}", msgspec.json.encode(prefill))
-            self._saved = prefill
+            for namespace in namespaces:
+                self._objects.put(f"{FOLDER}/{namespace.hex()}", msgspec.json.encode(prefill))
+            self._saved_tokens_per_s = prefill.tokens_per_s
 
-    def sample(self) -> None:
-        """Measures the read rate if that is unknown, in doubt, or old and keeps loads away."""
+    def _needs_sample(self) -> bool:
         reads, age_s = self.reads, self._clock() - self._sampled_s
-        is_doubted = reads.is_unconfirmed and age_s > _DOUBT_S
-        is_old = age_s > _STALE_S and reads.is_stale and (self.wants_sample or self.is_too_slow)
-        if reads.begun_s or (reads.bytes_per_s and not (is_doubted or is_old)):
-            self._judge()
-            return
+        if not reads.bytes_per_s:
+            return True
+        # Only a sample decides on the state, because a load may have too few reads at once.
+        is_hasty = self.is_too_slow and len(self._samples) < 2
+        if is_hasty or self._is_too_slow(reads.bytes_per_s) != self.is_too_slow:
+            return age_s > _DOUBT_S
+        if reads.is_unconfirmed:
+            return age_s > _DOUBT_S and not reads.begun_s
+        return age_s > _STALE_S and reads.is_stale and (self.wants_sample or self.is_too_slow)
+
+    def _sample(self) -> None:
         paths = self._listing.index.paths()
-        some = random.Random(len(paths)).sample(paths, min(len(paths), 4 * _SAMPLED_PACKS))
+        some = random.Random(len(paths)).sample(paths, min(len(paths), _SAMPLED_PACKS))
         # A small pack shows only the latency.
         packs = sorted(filter(None, map(Pack.parse, some)), key=lambda one: -one.size_bytes)
         largest = [one for one in packs if 2 * one.size_bytes >= packs[0].size_bytes]
-        reads.take(sample_rate(self._objects, largest, self._clock) if largest else 0)
+        rate = sample_rate(self._objects, largest, self._clock) if largest else 0
+        self.reads.take(rate)
+        self._samples = (*self._samples[-1:], rate) if rate else ()
         self._sampled_s, self.wants_sample = self._clock(), False
-        self._judge()
-
-    def _judge(self) -> None:
-        if not self.reads.is_unconfirmed:
-            factor = _RECOVERED if self.is_too_slow else TOO_SLOW
-            needed = self.prefill.bytes_per_s if self.prefill else 0
-            self.is_too_slow = 0 < factor * self.reads.bytes_per_s < needed
-
-
-_DECODER: Final = msgspec.json.Decoder(PrefillRate)

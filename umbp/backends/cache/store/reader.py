@@ -4,12 +4,13 @@
 import contextlib
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import FIRST_EXCEPTION, Future, wait
 from typing import Final, NamedTuple
 
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.disk.read_rate import ReadRate
+from umbp.backends.cache.read_turns import ReadTurns
 from umbp.backends.cache.store.blocks import Blocks, Damaged
 from umbp.backends.cache.store.epochs import LATE_S
 from umbp.backends.cache.store.packs import SUM_BYTES
@@ -20,8 +21,8 @@ from umbp.utils.threads import DaemonExecutor
 _FLIGHT_S: Final = 0.5
 """The reads under way take this long at the store's rate. With more, it may seem to hang."""
 
-_TELLING_BYTES: Final = 64 << 20
-"""A smaller load shows the store's latency, and not its rate, unless the store is that slow."""
+_TELLING_S: Final = 0.2
+"""A load that takes less at the store's rate shows the latency, and not that rate."""
 
 _LOOK_S: Final = 0.1
 
@@ -51,9 +52,8 @@ class Reader:
         self._parts, self._blocks, self._clock = parts, blocks, clock
         self._all_reads = ReadRate(clock)
         self._threads = DaemonExecutor(parts.objects.readers, "umbp-store-read")
-        self._read_ended = threading.Condition()
-        self._being_read: set[bytes] = set()
-        self._flying_bytes = 0
+        self._turns = ReadTurns(lambda _, size_bytes: size_bytes < self._flight_bytes)
+        self._lock = threading.Lock()
 
     @property
     def is_late(self) -> bool:
@@ -61,9 +61,8 @@ class Reader:
 
     def promote(self, chain: Chain, deadline_s: float) -> None:
         ranges, is_over = self._ranges(chain), threading.Event()
-        rate = self._parts.pace.reads
-        least = min(_TELLING_BYTES, rate.bytes_per_s * _FLIGHT_S / 4)
-        is_telling = sum(one.size_bytes for one in ranges) >= least
+        least_bytes = _TELLING_S * self._parts.pace.reads.bytes_per_s
+        is_telling = sum(one.size_bytes for one in ranges) >= least_bytes
         pending: set[Future[None]] = set()
         try:
             for one in ranges:
@@ -111,31 +110,11 @@ class Reader:
 
     @property
     def _flight_bytes(self) -> int:
-        return int(self._parts.pace.reads.bytes_per_s * _FLIGHT_S) or _TELLING_BYTES
-
-    @contextlib.contextmanager
-    def _turn(self, wanted: _Range) -> Iterator[None]:
-        """Waits until few enough bytes are under way, and no other thread reads these objects."""
-        keys = wanted.chain.keys
-
-        def may_begin() -> bool:
-            return self._flying_bytes < self._flight_bytes and self._being_read.isdisjoint(keys)
-
-        with self._read_ended:
-            self._read_ended.wait_for(may_begin)
-            self._being_read.update(keys)
-            self._flying_bytes += wanted.size_bytes
-        try:
-            yield
-        finally:
-            with self._read_ended:
-                self._being_read.difference_update(keys)
-                self._flying_bytes -= wanted.size_bytes
-                self._read_ended.notify_all()
+        return max(1, int(self._parts.pace.reads.bytes_per_s * _FLIGHT_S))
 
     def _read(self, wanted: _Range, is_telling: bool, is_over: threading.Event) -> None:
         size_bytes, rate = wanted.size_bytes, self._parts.pace.reads
-        with self._turn(wanted):
+        with self._turns.taking(wanted.chain.keys, wanted.chain.object_bytes):
             if is_over.is_set() or all(self._parts.host.lookup(wanted.chain.keys)):
                 return
             timing = rate.reading(size_bytes) if is_telling else contextlib.nullcontext()
@@ -146,6 +125,7 @@ class Reader:
                 self._parts.listing.doom([wanted.path])
                 self._count("objects_damaged", 1)
                 raise
+            self._parts.errors.clear("read")
             self._count("bytes_read_from_disk", size_bytes)
 
     def _deliver(self, wanted: _Range) -> None:
@@ -162,5 +142,5 @@ class Reader:
             raise Damaged("a pack in the store is too short")
 
     def _count(self, name: str, count: int) -> None:
-        with self._read_ended:
+        with self._lock:
             self.counts[name] += count

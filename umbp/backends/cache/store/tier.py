@@ -25,12 +25,11 @@ from umbp.backends.cache.store.reader import Reader
 from umbp.backends.cache.store.writer import Writer
 from umbp.backends.records import PrefillRate
 from umbp.errors import BackendError
-from umbp.keys import NAMESPACE_BYTES
 from umbp.utils.threads import Thread
 
 logger = logging.getLogger(__name__)
 
-_START_S: Final = 8.0
+_START_S: Final = 6.0
 """How long an engine that starts waits for the listing of a store that answers."""
 
 _SHUTDOWN_S: Final = 2.5
@@ -144,8 +143,8 @@ class StoreTier(Tier):
             self._writer.ended.append(keys)
             self._writer.has_news.set()
 
-    def note_prefill(self, key: bytes, prefill: PrefillRate) -> None:
-        self._pace.note_prefill(key[:NAMESPACE_BYTES], prefill)
+    def note_prefill(self, prefill: PrefillRate) -> None:
+        self._pace.note_prefill(prefill)
         self._keeper.has_work.set()
 
     def note_evicted(self, keys: Sequence[bytes], parents: Sequence[bytes | None]) -> None:

@@ -39,8 +39,9 @@ class StoreUrl:
         if found := _BUCKET.fullmatch(text.removesuffix(_ROLE)):
             prefix = "/".join(filter(None, found[2].split("/")))
             return cls(prefix, found[1], text.endswith(_ROLE))
-        if path := text if text.startswith("/") else (one := _FILE.fullmatch(text)) and one[1]:
-            return cls(os.path.abspath(path if path is text else unquote(path)))
+        path = unquote(found[1]) if (found := _FILE.fullmatch(text)) else text
+        if path.startswith("/") and path.isprintable():
+            return cls(os.path.abspath(path))
         advice = "a prefix has letters, digits and ._-=+/" if text.lower().startswith("s3:") else ""
         if "@" in text or "?" in text:
             advice = f"keys belong in AWS's variables, and the only query is {_ROLE}"

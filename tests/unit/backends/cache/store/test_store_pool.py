@@ -158,6 +158,14 @@ def test_a_hung_store_is_a_miss_takes_no_memory_and_comes_back(hasty, caplog):
     assert "the store has stalled" in caplog.text
 
 
+def test_a_pool_that_cannot_read_the_epoch_hides_the_store(hasty):
+    a, b = hasty.host(), hasty.host()
+    a.write(keys := a.prompt(1))
+    b.await_hit(keys)
+    b.gate.errors["get"] = OSError(errno.EIO, "no route")
+    until(lambda: not b.hit(keys))
+
+
 @pytest.mark.parametrize("fault", ["hangs", "fails"])
 def test_a_host_starts_while_the_store_is_down_and_joins_later(hasty, fault):
     a = hasty.host()
@@ -313,6 +321,20 @@ def test_a_store_that_is_too_slow_is_left_alone_until_it_is_fast(fleet, caplog):
         with mock.patch.object(pace, "_STALE_S", 0.0):
             until(lambda: b.state == "ok")
         assert b.count(DISK_RELIABLE_BYTES) == 1024 * BLOCK
+
+
+def test_one_slow_sample_does_not_switch_a_store_off(fleet):
+    rates, states = [1000, 1, 1000], set()
+    sample = mock.Mock(side_effect=lambda *_: rates.pop(0) if rates else 1000)
+    with mock.patch.object(pace, "sample_rate", sample):
+        a = fleet.host()
+        a.write(keys := a.prompt(1))
+        a.end(keys, PrefillRate(tokens_per_s=7, bytes_per_s=301))
+        until(lambda: a.count(DISK_READ_RATE) == 1000)
+        with mock.patch.object(pace, "_STALE_S", 0.0), mock.patch.object(pace, "_DOUBT_S", 0.3):
+            a.pool.only_on_disk(a.prompt(2))
+            until(lambda: states.add(a.state) or not rates)
+    assert "too_slow" not in states
 
 
 def test_the_folder_and_its_files_are_private(fleet):

@@ -104,7 +104,8 @@ def test_a_host_that_no_listing_shows_has_the_reset_all_the_same(fleet):
 def test_no_harm_to_a_token_brings_an_ended_epoch_back(fleet, harm):
     a, token = fleet.host(), fleet.objects.path / "v1/epochs" / NAMESPACE.hex()
     first, content = a.epoch.current(), token.read_bytes()
-    second = a.epoch.advance()
+    with fleet.host() as other:
+        second = other.epoch.advance()
     if harm == "deleted":
         token.unlink()
     else:
@@ -219,3 +220,12 @@ def test_servers_of_shared_share_blocks_and_resets_with_each_other_and_with_memo
         assert umbp("reset", a.host.address)[0] == 0
         assert b.epoch.common_epoch() != common
         require_one_new_epoch()
+
+
+def test_a_server_confirms_a_reset_only_after_its_engines(fleet, umbp):
+    engine = SharedEngine(fleet)
+    with mock.patch.object(engine.epoch._file, "peek", side_effect=OSError("silent")):
+        with mock.patch.object(reset, "_ENGINES_S", 3):
+            status, said = umbp("reset", fleet.url)
+        assert (status, f"process {engine.host.server_id} on " in said) == (1, True)
+    assert umbp("reset", fleet.url)[0] == 0
