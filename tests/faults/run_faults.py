@@ -1,13 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Sends requests to engines while their server, network or host fails. Prints a line per fault.
+"""Sends requests to engines while their server, network, host or store fails, with a line each.
 
     make faults
     make faults ARGS="--only standalone --seconds 10"
+    make faults ARGS="--only 'store in'"
 
 The exit status is 0 if, under every fault, all requests got the right answer, no scheduling step
 took longer than its limit, and hits returned within three minutes of its end. A stall must also
-make MORI return wrong bytes, or it proves nothing. The checks of ``long_run.py``, which comes last,
-must hold, too.
+make MORI return wrong bytes, or it proves nothing. In a store, hits must pass between two hosts,
+and a user's files must stay. The checks of ``long_run.py``, which comes last, must hold, too.
 """
 
 import argparse
@@ -29,6 +30,7 @@ sys.path[:0] = [str(_TESTS / name) for name in ("e2e", "support", "faults", "", 
 import fault_hosts  # noqa: E402
 import fault_lookups  # noqa: E402
 import fault_stalls  # noqa: E402
+import fault_stores  # noqa: E402
 from engine import EngineSettings, full_blocks, prompt  # noqa: E402
 from engine_process import EngineError, EngineProcess, Engines  # noqa: E402
 from fault_load import LoadReport, answer_until  # noqa: E402
@@ -39,6 +41,8 @@ from fault_servers import (  # noqa: E402
     StandaloneServer,
 )
 from network import why_no_hosts  # noqa: E402
+from s3_server import why_no_s3  # noqa: E402
+from sick_store import Fault as Sick  # noqa: E402
 
 PROMPTS: Final = [prompt(205 + 16 * (index % 4), seed=950 + index) for index in range(16)]
 """They take 1.3 times ``POOL_BYTES``, so MORI evicts and reuses pages during each fault."""
@@ -71,12 +75,14 @@ class Fault:
         happens: A context manager that causes the fault, and ends it on exit.
         kills_last: Whether it kills the last engine, which then returns no report.
         at_least_s: How long it lasts even if ``--seconds`` is less.
+        changes: What ``fault_stores.counts`` must show of it on some host, or it proves nothing.
     """
 
     name: str
     happens: Callable[[Any], AbstractContextManager[None]]
     kills_last: bool = False
     at_least_s: float = 0.0
+    changes: str = ""
 
 
 @attrs.frozen
@@ -137,6 +143,35 @@ LOOKUP_FAULTS: Final = (
 )
 
 
+def _sick(first: Sick, second: Sick) -> Callable[[Any], AbstractContextManager[None]]:
+    return lambda store: fault_stores.sick(store, first, second)
+
+
+STORE_FAULTS: Final = (
+    Fault("none", nullcontext, changes="bytes_read_from_disk"),
+    Fault("packs are damaged", fault_stores.damaged, changes="objects_damaged"),
+    Fault("packs are torn", _sick(Sick.TEARS, Sick.TEARS), changes="objects_damaged"),
+    Fault("packs are deleted", fault_stores.deleted),
+    *(
+        Fault(f"epochs, records and rates are {one.__name__}", small, changes="epoch")
+        for one in (fault_stores.damaged, fault_stores.deleted)
+        for small in [functools.partial(one, small=True)]
+    ),
+    Fault("it hangs", fault_stores.hung),
+    Fault("listings are stale", _sick(Sick.STALE, Sick.STALE), at_least_s=15.0),
+    Fault("a clock is nine days behind", _sick(Sick.NONE, Sick.BEHIND)),
+    Fault("a clock is nine days ahead", _sick(Sick.AHEAD, Sick.NONE)),
+    Fault("umbp reset under load", fault_stores.reset, changes="epoch"),
+    Fault("a writer is killed", _sick(Sick.NONE, Sick.DIES), kills_last=True),
+)
+FOLDER_FAULTS: Final = (*STORE_FAULTS, Fault("the volume is full", fault_stores.full))
+S3_FAULTS: Final = (
+    *STORE_FAULTS,
+    Fault("the bucket is full", _sick(Sick.FULL, Sick.FULL), changes="objects_not_written"),
+    Fault("the server is killed, restarted", fault_stores.server_killed),
+)
+
+
 @attrs.frozen
 class Result:
     """What the engines did under a fault.
@@ -152,6 +187,7 @@ class Result:
             if one never did.
         standby_s: The longest pause for opening a second client of MORI.
         refused: Objects whose wrong bytes umbp has refused; None if the fault need not cause any.
+        problems: What else has gone wrong.
     """
 
     mode: str
@@ -163,6 +199,7 @@ class Result:
     back_s: float | None
     standby_s: float = 0.0
     refused: int | None = None
+    problems: tuple[str, ...] = ()
 
     @property
     def held(self) -> bool:
@@ -171,6 +208,7 @@ class Result:
             self.requests > 0
             and not self.wrong
             and not self.lost
+            and not self.problems
             and self.refused != 0
             and self.longest_step_s <= STEP_BOUND_S + self.standby_s
             and self.standby_s <= STANDBY_BOUND_S
@@ -191,6 +229,7 @@ class Result:
             f"faults: {self.mode}, {self.fault}: {self.requests} requests, {self.wrong} wrong "
             f"outputs, {self.lost} lost, longest scheduling step {self.longest_step_s * 1000:.0f} "
             f"ms (bound {STEP_BOUND_S * 1000:.0f} ms{standby}), hits back after {back}{refused}"
+            + "".join(f"; {one}" for one in self.problems)
         )
 
 
@@ -222,6 +261,13 @@ def main() -> int:
                 results += _run_mode(pools, STALLS, _suffer_stall, options.only)
                 spanning = fault_lookups.SpanningEngine(Path(folder) / "spanning")
                 results += _run_mode(spanning, LOOKUP_FAULTS, suffer, options.only)
+            for has_s3, faults in ((False, FOLDER_FAULTS), (True, S3_FAULTS)):
+                store = fault_stores.SharedStore(Path(folder), engines, has_s3=has_s3)
+                if lack := why_no_s3() if has_s3 else why_no_hosts(with_rdma=False):
+                    print(f"faults: {store.mode}: skipped: {lack}")
+                    continue
+                in_store = functools.partial(_suffer_in_store, **suffer.keywords)
+                results += _run_mode(store, faults, in_store, options.only)
         finally:
             engines.close()
     if problem is not None:
@@ -291,6 +337,44 @@ def _suffer(
         reports.append(_load(pair[index], time.time() + BEFORE_S))
         back_s[index] = _back_s(reports[-1], over_s)
     return _judge(server.mode, fault.name, reports, expected(), back_s)
+
+
+def _suffer_in_store(
+    store: fault_stores.SharedStore,
+    pair: list[EngineProcess],
+    fault: Fault,
+    *,
+    expected: Callable[[], Sequence[tuple[int, ...]]],
+    seconds: float,
+) -> Result:
+    """Host memory hits under any fault, so hits are back when each host restores the other's KV."""
+    answers, seconds = expected(), max(seconds, fault.at_least_s)
+    store.problems.clear()
+    before = [one.run(fault_stores.counts) for one in pair]
+    until_s = time.time() + 2 * BEFORE_S + seconds
+    with concurrent.futures.ThreadPoolExecutor(len(pair)) as pool:
+        running = [pool.submit(_load, one, until_s) for one in pair]
+        time.sleep(BEFORE_S)
+        with fault.happens(store):
+            time.sleep(seconds)
+        over_s = time.time()
+        if fault.kills_last and isinstance(running[-1].exception(), EngineError):
+            running.pop()
+            pair[-1] = store.start_engine(1)
+        elif fault.kills_last:
+            store.problems.append("the fault did not take effect")
+        reports: list[LoadReport] = [one.result() for one in running]
+    back_s = [
+        time.time() - over_s if store.passes_kv(*way, over_s + BACK_BOUND_S) else None
+        for way in (pair, pair[::-1])
+    ]
+    if name := fault.changes:
+        after = [one.run(fault_stores.counts) for one in pair]
+        if [one.get(name, 0) for one in before] == [one.get(name, 0) for one in after]:
+            store.problems.append("the fault did not take effect")
+    store.problems += (f"the user's file {one} is lost" for one in store.site.files.lost_files())
+    result = _judge(store.mode, fault.name, reports, answers, back_s)
+    return attrs.evolve(result, problems=tuple(store.problems))
 
 
 def _suffer_stall(pools: fault_stalls.FullPools, pair: list[EngineProcess], stall: Stall) -> Result:
