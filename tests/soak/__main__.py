@@ -6,6 +6,7 @@ make soak ARGS="--minutes 60"
 make soak ARGS="--seed 1200 --count 1"      # one scenario again
 make soak ARGS="--digests --count 300"      # to compare two checkouts
 make soak ARGS="--engines"                  # real engines in place of the simulator
+make soak ARGS="--store"                    # only the seeds with a store, also with --engines
 """
 
 import argparse
@@ -30,15 +31,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     first = secrets.randbelow(10**6) * 10**6 if options.seed is None else options.seed
     if options.engines:
         from soak.engines.campaign import soak
-        from soak.engines.scenario import backend_of
+        from soak.engines.scenario import backend_of, has_store
 
         chosen = filter(
             lambda one: options.backend in (None, backend_of(one)), itertools.count(first)
         )
+        chosen = filter(has_store, chosen) if options.store else chosen
         seeds = itertools.islice(chosen, options.count)
         has_failed, was_interrupted = soak(seeds, first, options.jobs, 60 * options.minutes)
         return 1 if has_failed else _INTERRUPTED if was_interrupted else 0
-    seeds = itertools.islice(itertools.count(first), options.count)
     logging.disable()  # Planned faults would fill the screen.
     import vllm
 
@@ -47,8 +48,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     from soak.models import plans_folder
     from soak.pairs import all_pairs
     from soak.summary import Summary
-    from soak.worker import Settings
+    from soak.worker import Settings, draws_store
 
+    chosen = (one for one in itertools.count(first) if draws_store(one) or not options.store)
+    seeds = itertools.islice(chosen, options.count)
     print(
         f"soak: vLLM {vllm.__version__}, seeds from {first}, {options.jobs} at a time", flush=True
     )
@@ -88,6 +91,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--count", type=_positive(int), help="stop after this many scenarios")
     add("--jobs", type=_positive(int), default=cores, help="processes (default: one for each core)")
     add("--engines", action="store_true", help="run real engines in place of the simulator")
+    add("--store", action="store_true", help="skip the seeds without a store")
     add = parser.add_argument_group("only with --engines").add_argument
     add("--backend", choices=("memory", "shared"), help="skip the seeds of the other backend")
     add = parser.add_argument_group("only for the simulator").add_argument
@@ -96,7 +100,10 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--all-pairs", action="store_true", help="fail unless each family has met each feature")
     add("--limit-s", type=_positive(float), default=300, help="for one scenario (default: 300)")
     add("--shrink-s", type=_positive(float), default=120, help="for each finding (default: 120)")
-    return parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
+    if options.store and (options.quick or options.digests):
+        parser.error("a quick scenario has no store; remove --store")
+    return options
 
 
 def _positive(kind: type) -> Callable[[str], float]:

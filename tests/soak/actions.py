@@ -2,16 +2,21 @@
 """Performs the actions of a scenario. ``scenario.ActionKind`` says what each does."""
 
 import random
+import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from sim_resets import checked_reset, forget_stored_attention
+import sim_resets
+from sim_resets import forget_stored_attention
 
 from lab.sim.faults import LOOKUPS, TRANSFERS, LookupFault, StepFailure, TransferFault
+from lab.sim.memory import OracleError
 from lab.sim.requests import SimRequest
 from soak.clients import EndlessClients, adapter_of, new_prompt, next_turn, send
 from soak.engine import ScenarioEngine
-from soak.scenario import Action, ActionKind, Feature, may_restore
+from soak.scenario import Action, ActionKind, Feature, may_restore, may_transfer
+from soak.stores import Store, has_store
+from umbp.backends.cache.store.epochs import POLL_S
 from umbp.connector.scheduler.lookups import OPEN_MAX
 
 _WAITS_S: Final = (0.005, 0.03, 0.06, 0.45, 1.0)
@@ -271,6 +276,13 @@ def _step_while(
         engine.step()
 
 
+def checked_reset(engine: ScenarioEngine, *, running: bool = False, connector: bool = True) -> None:
+    if not (connector and has_store(engine.options) and Store(engine.options).refuses_writes):
+        sim_resets.checked_reset(engine, running=running, connector=connector)
+    elif engine.reset(running=running) and may_transfer(engine.options):
+        raise OracleError("a reset reports success, although it has not reached the store")
+
+
 def _reset(engine: ScenarioEngine, number: int) -> None:
     if number % 3 == 1:
         # The last answer has just arrived, so its stores are still open.
@@ -397,6 +409,23 @@ def _pause_gpu(engine: ScenarioEngine, number: int) -> None:
         engine.world.clock.advance(seconds)
 
 
+def _store_fault(engine: ScenarioEngine, number: int) -> None:
+    if not has_store(engine.options):
+        return
+    chance, old = random.Random(number), []
+    for _ in range(2 * _CROWD):
+        prompt = chance.choices(range(500), k=engine.world.model.prompt_tokens)
+        old.append(send(engine, prompt, 1, chance.randrange(1 << 20)))
+        _step_while(engine, _ROUND_TRIP_STEPS, lambda: not old[-1].finished)
+        time.sleep(POLL_S / 10)  # The store's threads run in real time.
+    Store(engine.options).suffer(number)
+    for last in old:
+        engine.forget()
+        own = chance.randrange(1 << 20)
+        again = send(engine, last.source.prompt_token_ids, 2, own, adapter=adapter_of(last))
+        _step_while(engine, _REST_STEPS, lambda: not again.finished)  # noqa: B023
+
+
 def _squeeze(engine: ScenarioEngine, number: int) -> None:
     pool = engine.scheduler.kv_cache_manager.block_pool
     left = number % (_SQUEEZED_BLOCKS * len(engine.world.model.groups))
@@ -440,4 +469,5 @@ _ACTIONS: Final[dict[ActionKind, Callable[[ScenarioEngine, int], None]]] = {
     ActionKind.REFILL: _refill,
     ActionKind.FAIL: _fail,
     ActionKind.PAUSE_GPU: _pause_gpu,
+    ActionKind.STORE_FAULT: _store_fault,
 }

@@ -31,6 +31,7 @@ _STALL_LIMIT: Final = 20
 """umbp's default limit for a copy, in units of its default ``timeout_ms``."""
 _TRIES: Final = 200
 _SQUEEZES: Final = 12
+_STORE_FAULTS: Final = 5
 
 _KINDS: Final = (*ModelKind, ModelKind.DENSE, ModelKind.HYBRID, ModelKind.HYBRID, ModelKind.WINDOW)
 _SHAPES: Final = (
@@ -192,6 +193,22 @@ def with_pauses(source: random.Random, scenario: Scenario) -> Scenario:
         attrs.evolve(scenario, features=scenario.features | {Feature.GPU_PAUSES}, actions=actions),
         stall_limit_ms=_STALL_LIMIT * scenario.options.timeout_ms,
     )
+
+
+def with_store(scenario: Scenario) -> Scenario:
+    """Gives a scenario of ``draw`` small real pools above a store, and faults of that store."""
+    source = random.Random(f"{scenario.seed} store")
+    pool = dict((scenario := _with_real_pool(source, scenario)).options.real_pool)
+    pool["store_capacity_bytes"] = pool.pop("disk_capacity_bytes")
+    # The simulated model prefills in no time, so umbp would find any store too slow.
+    pool["disk_restore"] = "always"
+    actions = [one for one in scenario.actions if one.kind is not ActionKind.PAUSE_GPU]
+    for _ in range(_STORE_FAULTS):
+        fault = Action(ActionKind.STORE_FAULT, source.randrange(NUMBERS))
+        actions.insert(source.randint(0, len(actions)), fault)
+    features = scenario.features - {Feature.GPU_PAUSES}
+    scenario = attrs.evolve(scenario, features=features, actions=actions)
+    return _with(scenario, real_pool=tuple(pool.items()), stall_limit_ms=None)
 
 
 def draw_lossless(seed: int, *, is_quick: bool = False) -> Scenario:

@@ -35,11 +35,13 @@ from soak.router import RouterKnowsPool
 from soak.scenario import Feature, Scenario
 from soak.step_keys import StepKeysBounded, with_step_keys
 from soak.store_limits import StoreLimitsHold
+from soak.stores import StoreSurvives, has_store, with_faults
 from soak.watcher import Watcher
 
 Watch = Callable[[ScenarioEngine], Watcher]
 
 WATCHERS: Final[list[type[Watcher]]] = [
+    StoreSurvives,  # It serves further requests before the others make their last checks.
     *(WaitsEnd, GivingWayEnds, StoreWaitsEnd, NoIdling, NothingLost, StoreLimitsHold),
     *(RouterKnowsPool, RecordsAgree, RenewalsEnd, StepKeysBounded),
 ]
@@ -117,6 +119,7 @@ def run(
     variables = {"VLLM_KV_EVENTS_USE_INT_BLOCK_HASHES": "0"} if scenario.has_whole_hashes else {}
     with (
         with_folders(scenario) as placed,
+        with_faults(placed.options),
         with_step_keys(scenario),
         mock.patch.dict(os.environ, variables),
     ):
@@ -130,14 +133,14 @@ def run(
             may_stop = engine.vllm_hangs or not scenario.features.isdisjoint(_ENDLESS)
             if engine.stopped and engine.has(Feature.GPU_PAUSES) and not may_stop:
                 raise OracleError("umbp has stopped the engine, although each copy would end")
+            if not engine.vllm_hangs:
+                engine.close()
         except BaseException:
             if placed is not scenario:  # Its threads would run on.
                 engine.watchers.clear()
                 with contextlib.suppress(Exception):
                     engine.close()
             raise
-        if not engine.vllm_hangs:
-            engine.close()
     return _outcome(engine, digest.value())
 
 
@@ -182,15 +185,17 @@ def _is_vllms_fault(engine: ScenarioEngine, waiting: Sequence[SimRequest]) -> bo
 
 @contextlib.contextmanager
 def with_folders(scenario: Scenario) -> Iterator[Scenario]:
-    """Gives reports a directory, and real pools a disk and a place for their sockets."""
+    """Gives reports a directory, and real pools a disk or a store, and a place for sockets."""
     options = scenario.options
     has_reports = options.explain_lookups or options.trace_bytes
     if not (options.real_pool or has_reports):
         yield scenario
         return
-    with tempfile.TemporaryDirectory(prefix="umbp-") as folder:
+    # A store's threads may still write after the engine has closed.
+    with tempfile.TemporaryDirectory(prefix="umbp-", ignore_cleanup_errors=True) as folder:
         if options.real_pool:
-            pool = (*options.real_pool, ("disk_path", f"{folder}/disk"), ("socket_dir", folder))
+            below = ("store_url" if has_store(options) else "disk_path", f"{folder}/disk")
+            pool = (*options.real_pool, below, ("socket_dir", folder))
             options = attrs.evolve(options, real_pool=pool)
         if has_reports:
             options = attrs.evolve(options, report_dir=f"{folder}/reports")

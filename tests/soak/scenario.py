@@ -168,6 +168,9 @@ class ActionKind(enum.Enum):
     PAUSE_GPU = "pause_gpu"
     """The copies of one rank or of all stop for up to 18 times ``timeout_ms``, often during a
     restore. Clients go on meanwhile, and so may the next actions."""
+    STORE_FAULT = "store_fault"
+    """The store of real pools gets one of ``stores.FAULTS``, or works again. Then old prompts come,
+    which other prompts have pushed out of host memory."""
 
 
 @attrs.frozen

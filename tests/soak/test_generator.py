@@ -11,7 +11,7 @@ from lab.sim.engine import NoProgress
 from lab.sim.models import EngineOptions, ModelKind, Sibling
 from soak.actions import apply
 from soak.engine import ScenarioEngine, open_world
-from soak.generator import ACTIONS, draw, draw_comparison, draw_lossless, draw_rare
+from soak.generator import ACTIONS, draw, draw_comparison, draw_lossless, draw_rare, with_store
 from soak.models import model_of, why_impossible
 from soak.pairs import ROWS, draw_pairs, families
 from soak.patches import counting_patches
@@ -51,6 +51,7 @@ def test_every_option_feature_and_action_is_drawn(drawn):
     # makes the directory for reports.
     assert left_out == {"real_pool", "has_draft_window", "report_dir", *old}
     assert {one.options.kind for one in drawn} == set(ModelKind)
+    with_pairs.append(with_store(drawn[0]))
     assert {action.kind for one in with_pairs for action in one.actions} == set(ActionKind)
     for feature in Feature:
         assert {feature in one.features for one in drawn} == {False, True}

@@ -34,6 +34,12 @@ OPTIONS: Final = (
         action="kill_server",
     ),
     Undrawn(
+        "store_url store_capacity_bytes",
+        "A store takes real time, so seeds of its own draw it: see ``generator.with_store``.",
+        tests="soak/test_stores.py::test_a_store_works_again_after_each_fault",
+        action="damage_packs",
+    ),
+    Undrawn(
         "auto_start read_lease_ms",
         "Only real engines and a real server of MORI show them.",
         tests="""

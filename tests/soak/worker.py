@@ -16,6 +16,7 @@ from soak.generator import (
     draw_lossless,
     draw_rare,
     with_fewer_hangs,
+    with_store,
 )
 from soak.pairs import draw_pairs, name_of_pair, pairs_of, with_chats, with_traits
 from soak.patches import counting_patches
@@ -23,11 +24,13 @@ from soak.rows import counting_rows
 from soak.runner import check
 from soak.scenario import Scenario
 from soak.shrinking import shrink
+from soak.stores import has_store
 
 SORTS: Final = {
     "without faults": lambda scenario: scenario.is_fault_free,
     "with a real model's groups": lambda scenario: scenario.family,
     "with real pools": lambda scenario: scenario.options.real_pool,
+    "with a store": lambda scenario: has_store(scenario.options),
     "compared without restores": lambda scenario: scenario.traffic,
     "with a class that saturates the engine": lambda scenario: scenario.crowd,
 }
@@ -38,6 +41,9 @@ REQUESTS: Final = "requests"
 _ROUND: Final = 12
 """Of so many seeds, one each gives a comparison, a crowd and a rare engine. Two lose nothing."""
 _PAIRS_EVERY: Final = 4
+_STORE_EVERY: Final = 240
+"""A scenario with a store waits for many seconds of real time."""
+_STORE_ACTIONS: Final = 40
 
 
 class Settings(NamedTuple):
@@ -56,7 +62,14 @@ class Report(NamedTuple):
     is_last: bool = True
 
 
+def draws_store(seed: int) -> bool:
+    return seed % _STORE_EVERY == 6
+
+
 def scenario_of(seed: int, settings: Settings) -> Scenario:
+    if draws_store(seed) and not settings.is_quick:
+        drawn = draw(seed, actions=_STORE_ACTIONS, is_quick=True, load_async=True)
+        return with_chats(with_store(with_traits(with_fewer_hangs(drawn))))
     # The comparison's measures model the queue of vLLM 0.35.
     if seed % _ROUND == _ROUND - 1 and not vllm_is_before(0, 35):
         return draw_comparison(seed)

@@ -15,12 +15,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+import sick_store
+
 from lab.releases import vllm_is_before
 from soak.engines import held_copies, plugins
 from soak.engines.actions import Operator
 from soak.engines.answers import Judges
 from soak.engines.findings import SOAK_ERROR, Finding
 from soak.engines.fleet import Fleet
+from soak.engines.hosts import Hosts
 from soak.engines.launcher import Host, Launcher
 from soak.engines.models import MODELS, Shelf
 from soak.engines.processes import START_S, Processes, Stopped
@@ -72,6 +75,7 @@ class _Campaign:
         self._models = [name for name, one in MODELS.items() if not vllm_is_before(*one.release)]
         volume, shelf = best_volume(folder / "trial"), Shelf(folder / "models")
         plugins.register(held_copies, folder / "plugins")
+        plugins.register(sick_store, folder / "plugins")
         processes = Processes(folder / "imports.log", on_gpu=gpus > 0)
         self._host = Host(processes, shelf, Judges(processes, shelf, folder), volume)
         self._threads: list[threading.Thread] = []
@@ -123,6 +127,7 @@ class _Campaign:
     def _play(self, scenario: Scenario, folder: Path, tally: Tally) -> None:
         chance, setup = random.Random(scenario.seed), scenario.setup
         kind = Trainer if setup.is_trained else Fleet if setup.engines > 1 else Operator
+        kind = Hosts if setup.has_store else kind
         tally.story.append("start")
         with contextlib.closing(Launcher(setup, self._host, folder, tally)) as launcher:
             actor = kind(scenario, launcher, chance)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import attrs
+from sick_store import Sickness
 
 from soak.engines import held_copies
 from soak.engines.answers import Judges
@@ -33,18 +34,37 @@ class Host:
 
 
 class Launcher:
-    """Keeps the logs, the volume and the pool's server of one scenario in a folder."""
+    """Keeps the logs, the volume and the pool's server of one scenario in a folder.
 
-    def __init__(self, setup: Setup, host: Host, folder: Path, tally: Tally) -> None:
+    Attributes:
+        sickness: What these engines and their server suffer from their store.
+    """
+
+    def __init__(
+        self, setup: Setup, host: Host, folder: Path, tally: Tally, volume: Volume | None = None
+    ) -> None:
         self.host, self.folder, self.tally = host, folder, tally
-        self.volume = (host.volume if setup.has_disk else Volume)(folder)
+        is_used = setup.has_disk or setup.has_store
+        self.volume = volume or (host.volume if is_used else Volume)(folder)
+        self.store_path, self.sickness = self.volume.path / "kv", Sickness(folder / "sickness")
+        self._owns_volume, self._others = volume is None, list[Launcher]()
         self._setup, self._model = setup, MODELS[setup.model]
         self._processes: list[Process] = []
         self._count = 0
         self.server: OwnServer | None = None
         if setup.backend == "shared":
             kind = OwnServer if setup.starts_server else CommandServer
-            self.server = kind(folder, self._sizes("capacity_bytes"))
+            self.server = kind(folder, self._sizes("capacity_bytes"), self._store_variables)
+
+    def add_host(self) -> "Launcher":
+        """Returns the launcher of another host with the same volume. ``close`` ends it, too."""
+        (folder := self.folder / f"host-{len(self._others) + 1}").mkdir()
+        self._others.append(Launcher(self._setup, self.host, folder, self.tally, self.volume))
+        return self._others[-1]
+
+    @property
+    def _store_variables(self) -> dict[str, str]:
+        return self.sickness.variables if self._setup.has_store else {}
 
     def start(
         self, kind: Callable[[Process], Engine], site: Site, weights: int, *, has_disk: bool = True
@@ -64,11 +84,14 @@ class Launcher:
         return session
 
     def close(self) -> None:
+        for other in self._others:
+            other.close()
         for process in self._processes:
             process.kill()
         if self.server:
             self.server.close()
-        self.volume.close()
+        if self._owns_volume:
+            self.volume.close()
         for process in self._processes:
             process.join()
 
@@ -91,7 +114,8 @@ class Launcher:
         log = self.folder / f"{role}-{self._count}.log"
         if not setup.is_trained:
             variables = variables | {held_copies.VARIABLE: str(log)}
-        self._processes.append(processes.start(log, variables | self.volume.variables))
+        variables = variables | self.volume.variables | self._store_variables
+        self._processes.append(processes.start(log, variables))
         engine = kind(self._processes[-1])
         engine.start(arguments)
         return engine
@@ -101,6 +125,8 @@ class Launcher:
         sizes = {capacity_option: small if self._setup.pool == "small" else "512MiB"}
         if self._setup.has_disk:
             sizes |= {"disk_path": str(self.volume.path / "kv"), "disk_capacity_bytes": "1GiB"}
+        if self._setup.has_store:
+            sizes |= {"store_url": f"file://{self.store_path}", "store_capacity_bytes": "1GiB"}
         return sizes
 
     def _transfer_config(self) -> dict[str, Any]:

@@ -66,11 +66,18 @@ TRAINING: Final = (*_TRAINING, "resume")
 SHARING: Final = tuple(
     dict.fromkeys((*_IN_A_FLEET, *_FAULTS, *chain(*_MAINTENANCE), "recall", "pause_gpu"))
 )
-ACTIONS: Final = tuple(dict.fromkeys((*OPERATING, *TRAINING, *SHARING)))
+_STORE_EVENTS: Final = (
+    *("kill_writer", "damage_packs", "damage_epochs", "stall_store", "fail_store", "fill_store"),
+    *("freeze_listing", "skew_clock", "reset", "reset_store"),
+)
+"""Hosts with a store meet all of them, in any order."""
+STORING: Final = (*_STORE_EVENTS, "chat", "recall")
+ACTIONS: Final = tuple(dict.fromkeys((*OPERATING, *TRAINING, *SHARING, *STORING)))
 _SERIES: Final = 13
 _SERIES_EVERY: Final = 8
 """Few lines lead to a fault, so every fourth operator only interrupts."""
 _FLEET_EVERY: Final = 8
+_STORE_EVERY: Final = 28
 _SHARED_TRAINER_EVERY: Final = 14
 """With these steps, such seeds still take every model, pool and number of slots in turn."""
 
@@ -87,6 +94,7 @@ class Setup:
     Attributes:
         engines: How many use one pool at the same time.
         starts_server: Whether engines start the server of ``shared``, and not a command.
+        has_store: Whether two hosts share a store. Each has one engine.
         forces_overlap: Whether loads overlap with computing even on a CPU.
         pool: ``"large"``, ``"small"``, or ``"lazy"`` for a large one with ``lazy_offload``.
         slots: How many adapters fit into a step, and into a worker.
@@ -103,6 +111,7 @@ class Setup:
     ranks: int = 1
     stages: int = 1
     has_disk: bool = True
+    has_store: bool = False
     pool: str = "large"
     blocks: int = 256
     step_tokens: int = 1024
@@ -131,10 +140,11 @@ class Setup:
 
     def sorts(self) -> list[str]:
         server = "the engines' own server" if self.starts_server else "umbp serve shared"
+        user = "a trainer" if self.is_trained else "a fleet" if self.engines > 1 else "an operator"
         return [
             self.model,
             *([f"{self.model} with shared", server] if self.backend == "shared" else []),
-            "a trainer" if self.is_trained else "a fleet" if self.engines > 1 else "an operator",
+            "two hosts with a store" if self.has_store else user,
             "served" if self.is_served else "in the caller's process",
             "two stages" if self.stages > 1 else "two ranks" if self.ranks > 1 else "one rank",
             "a disk" if self.has_disk else "no disk",
@@ -144,14 +154,20 @@ class Setup:
 
 @attrs.frozen
 class Scenario:
-    """Each action is a method of ``Operator``, ``Trainer`` or ``Fleet``, and draws its details."""
+    """Each action is a method of its user, such as ``Operator``, and draws its details."""
 
     seed: int
     setup: Setup
     actions: tuple[str, ...]
 
 
+def has_store(seed: int) -> bool:
+    return seed % _STORE_EVERY == 6
+
+
 def backend_of(seed: int) -> str:
+    if has_store(seed):
+        return ("memory", "shared")[seed // _STORE_EVERY % 2]
     is_shared = seed % _FLEET_EVERY == 3 or seed % _SHARED_TRAINER_EVERY == 8
     return "shared" if is_shared else "memory"
 
@@ -159,6 +175,8 @@ def backend_of(seed: int) -> str:
 def draw(seed: int, models: Collection[str] = MODELS, most_ranks: int = 2) -> Scenario:
     """Returns a seed's scenario for a machine that runs these models, on so many ranks."""
     chance = random.Random(seed)
+    if has_store(seed):
+        return _draw_hosts(seed, chance, models, most_ranks)
     if not seed % 2:
         return _draw_trainer(seed, chance, models, most_ranks)
     turns = [name for name in _MODELS if name in models]
@@ -217,6 +235,25 @@ def _draw_fleet(seed: int, chance: random.Random, setup: Setup) -> Scenario:
     for work in chance.sample([chance.choice(one) for one in kinds if one], sum(map(bool, kinds))):
         actions += ["chat", work]
     return _with_pause(Scenario(seed, setup, (*actions, "chat", "recall")))
+
+
+def _draw_hosts(
+    seed: int, chance: random.Random, models: Collection[str], most_ranks: int
+) -> Scenario:
+    turns, turn = [name for name in _MODELS if name in models], seed // _STORE_EVERY
+    model = turns[turn // 2 % len(turns)]
+    setup = Setup(
+        model=model,
+        backend=backend_of(seed),
+        has_disk=False,
+        has_store=True,
+        ranks=1 + (chance.random() < 0.15 and most_ranks > 1 and model != "delta nets"),
+        pool=_POOLS[turn % len(_POOLS)],
+        blocks=max(MODELS[model].blocks),
+        lookup_async=chance.random() < 0.3,
+    )
+    events = chance.sample(_STORE_EVENTS, len(_STORE_EVENTS))
+    return Scenario(seed, setup, (*chain(*(("chat", one) for one in events)), "recall"))
 
 
 def _draw_trainer(

@@ -42,6 +42,7 @@ class Session:
     Attributes:
         files: For each adapter, the name of the files that vLLM has loaded, and then of newer ones.
         twin: An engine without umbp that runs the same program.
+        is_promising: Whether the prompts that it answers now must hit later.
     """
 
     engine: Engine
@@ -52,6 +53,7 @@ class Session:
     tally: Tally
     files: dict[str, list[str]] = attrs.field(factory=dict)
     twin: Twin | None = None
+    is_promising: bool = True
     _given_up: float = 0.0
 
     @property
@@ -91,7 +93,8 @@ class Session:
             )
             prompt = Prompt(request.prompt, variants[0])
             self._judge_hit(prompt, answer.cached_tokens, is_new=is_new)
-            if request.stores and self.setup.keeps_all and len(variants) == 1:
+            is_kept = request.stores and self.setup.keeps_all and self.is_promising
+            if is_kept and len(variants) == 1:
                 self.promises.unsettled.append(prompt)
         if self.twin:
             self.tally.counts[COMPARED] += self.twin.compare(requests, answers, alone)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import sick_store
 from pool_server import PoolServer
 
 from soak.engines.findings import CRASH, HANG, Finding
@@ -23,7 +24,10 @@ from umbp.backends.sharing.messages import POLL_S
 class OwnServer:
     """The server that engines start. ``sizes`` are the options for its memory and its disk."""
 
-    def __init__(self, folder: Path, sizes: Mapping[str, str]) -> None:
+    def __init__(
+        self, folder: Path, sizes: Mapping[str, str], variables: Mapping[str, str]
+    ) -> None:
+        self._variables = variables
         (folder / "pool").mkdir(mode=0o700)
         self._socket, self._sizes = PoolServer(folder / "pool/pool.sock"), sizes
         self._address = f"unix://{self._socket.path}"
@@ -96,10 +100,15 @@ class CommandServer(OwnServer):
         if self._process is not None:
             return
         sizes = (f"--{name.replace('_', '-')}={one}" for name, one in self._sizes.items())
-        command = [sys.executable, "-m", "umbp", "serve", "shared", f"--address={self._address}"]
+        program = [sick_store.__file__] if self._variables else ["-m", "umbp"]
+        command = [sys.executable, *program, "serve", "shared", f"--address={self._address}"]
         with self._log.open("a") as log:
             self._process = subprocess.Popen(
-                [*command, *sizes], stdout=log, stderr=log, start_new_session=True
+                [*command, *sizes],
+                env={**os.environ, **self._variables},
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
             )
 
     def change(self, capacity_bytes: str, disk_path: Path | None) -> None:

@@ -14,8 +14,9 @@ from lab.releases import vllm_is_before
 from soak.engines import ctrl_c, held_copies, sick_calls
 from soak.engines.actions import Operator
 from soak.engines.fleet import Fleet
+from soak.engines.hosts import Hosts
 from soak.engines.models import MODELS
-from soak.engines.scenario import OPERATING, SHARING, TRAINING, backend_of, draw
+from soak.engines.scenario import OPERATING, SHARING, STORING, TRAINING, backend_of, draw
 from soak.engines.trainer import Trainer
 from soak.engines.volumes import Volume
 from umbp.check.client import ModelAnswer
@@ -24,7 +25,8 @@ from umbp.check.compare import distance
 pytestmark = [pytest.mark.slow, pytest.mark.shared]
 
 SCENARIOS = [draw(seed) for seed in range(2000)]
-TRAINERS = SCENARIOS[::2]
+HOSTS = [one for one in SCENARIOS if one.setup.has_store]
+TRAINERS = [one for one in SCENARIOS[::2] if not one.setup.has_store]
 OPERATORS = [one for one in SCENARIOS[1::2] if one.setup.engines == 1]
 FLEETS = [one for one in SCENARIOS if one.setup.engines > 1]
 
@@ -79,6 +81,14 @@ def test_every_fleet_loses_an_engine_and_its_server_in_both_ways():
     assert all(faults < set(one.actions) for one in FLEETS)
     assert {action for one in FLEETS for action in one.actions} == set(SHARING)
     assert all(callable(getattr(Fleet, name)) for name in SHARING)
+
+
+def test_every_model_meets_every_fault_of_a_store_with_either_backend():
+    setups = [one.setup for one in HOSTS if one.setup.keeps_all]
+    assert len({(one.model, one.backend) for one in setups}) == 2 * len(MODELS)
+    assert {one.ranks for one in setups} == {1, 2}
+    assert all(set(one.actions) == set(STORING) for one in HOSTS)
+    assert all(callable(getattr(Hosts, name)) for name in STORING)
 
 
 def test_every_model_meets_a_pause_of_the_gpu_with_either_backend():
