@@ -54,6 +54,23 @@ CONTENDERS: Final = {
     "none": "vLLM alone",
 }
 
+_FLEETS: Final = {
+    "none": "vLLM alone",
+    "umbp": "umbp without a store",
+    "store=0.3": "umbp, 0.3 GB/s",
+    "store=1": "umbp, 1 GB/s",
+    "vllm-tier=1": "vLLM's tier, 1 GB/s",
+    "store=3": "umbp, 3 GB/s",
+    "vllm-tier=3": "vLLM's tier, 3 GB/s",
+    "store=10": "umbp, 10 GB/s",
+    "vllm-tier=10": "vLLM's tier, 10 GB/s",
+}
+_PHASES: Final = {
+    "scale-up": "two replicas become four",
+    "restarts": "rolling restart",
+    "blind": "blind routing",
+}
+
 Runs = dict[int, list[dict[str, float]]]
 """For each number of agents, the figures of each seed."""
 
@@ -109,6 +126,18 @@ def _under_load() -> str:
     return _table(["agents", *map(str, counts)], cells)
 
 
+def _fleet() -> str:
+    runs = _read("hits_fleet")["runs"]
+
+    def cell(connector: str, phase: str) -> str:
+        own = [one for one in runs if (one["connector"], one["phase"]) == (connector, phase)]
+        turns, p90 = (fmean(one[name] for one in own) for name in ("turns_a_minute", "ttft_p90_s"))
+        return f"**{turns:.0f}**, {p90:.1f}&nbsp;s"
+
+    rows = ([name, *(cell(one, phase) for phase in _PHASES)] for one, name in _FLEETS.items())
+    return _table(["", *_PHASES.values()], rows)
+
+
 def _control_plane() -> str:
     judged = [one for one in _read("control_plane")["judged"] if ", against " in one["name"]]
     return _table(
@@ -132,6 +161,7 @@ TABLES: Final[dict[str, Callable[[], str]]] = {
     ),
     "gpu": lambda: _on_a_gpu(_ON_A_GPU, ""),
     "load": _under_load,
+    "fleet": _fleet,
     "control_plane": _control_plane,
     "shared_server": _shared_server,
 }

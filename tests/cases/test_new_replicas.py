@@ -2,7 +2,9 @@
 """A new replica reads its store only where that pays, from its first request on."""
 
 import contextlib
+import math
 import random
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -17,6 +19,7 @@ from umbp.backends.cache.store.folder import Folder
 from umbp.backends.disk_state import DiskState
 from umbp.backends.records import PrefillRate
 from umbp.connector.scheduler import rates
+from umbp.connector.scheduler.prefill_watch import PrefillWatch
 from umbp.connector.scheduler.rates import PrefillTimes
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
@@ -90,6 +93,17 @@ def test_a_step_that_fills_the_gpu_outweighs_earlier_replicas(start, monkeypatch
         serve(engine, PROMPT[::-1])
         until(lambda: state_of(engine) is DiskState.OK)
         assert serve(engine, PROMPT)[0] > 60
+
+
+def test_the_share_of_prefill_follows_the_last_half_minute():
+    core = SimpleNamespace(steps=SimpleNamespace(oldest=math.inf))
+    watch = PrefillWatch(core)
+    for second in range(300):
+        step = SimpleNamespace(number=second, tokens=4096, planned_s=second, seconds=0.6)
+        watch._timed.append((step, 2048))
+    watch.time_steps()
+    assert watch.busy_share(299.5) == pytest.approx(0.6, rel=0.02)
+    assert watch.busy_share(400) < 0.05
 
 
 def test_the_option_restores_from_a_store_that_is_too_slow(start):

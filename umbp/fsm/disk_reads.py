@@ -6,7 +6,8 @@ the first token, so there are only two reasons to allow it:
 
 * The read is short, together with all that the disk must read before it.
 * Other requests wait, and the engine can compute them meanwhile. The read may then take a few times
-  as long as computing, if it ends before the engine would have computed the queue.
+  as long as computing, if it ends before the engine would have computed the queue. An engine that
+  is busy with prefill also counts the queue that it will soon have.
 
 Until both rates are known, every read pays. While a request waits, the pool reads its blocks ahead,
 so the choice is made again before the request starts.
@@ -53,11 +54,18 @@ class Room:
         running: How many requests run.
         seq_slots: How many may run. A loading request keeps others with a hit from its slot.
         share: The part of the GPU KV cache that this request takes.
+        prefill_share: The part of the recent time that the engine has spent on prefill.
     """
 
     running: int = 0
     seq_slots: int = 0
     share: float = 1.0
+    prefill_share: float = 0.0
+
+    @property
+    def coming(self) -> float:
+        """How many requests a prefill would delay: the mean queue of a server with this load."""
+        return min(self.running, self.prefill_share / max(0.01, 1 - self.prefill_share))
 
 
 @attrs.frozen
@@ -103,13 +111,15 @@ class DiskReads:
         reading = [one for one in self._choices.values() if one.read_s]
         backlog_s = sum(one.read_s for one in reading)
         waiting = max(0, len(self._core.requests) - room.running - len(reading) - 1)
+        coming = room.coming
         if len(reading) >= room.seq_slots or room.share + sum(one.share for one in reading) > 1 / 2:
-            waiting = 0  # The loads would leave no room for them.
+            waiting, coming = 0, 0.0  # The loads would leave no room for them.
         best = reaches[0]
         for reach in reaches[1:]:
             read_s, compute_s = reach.read_s - best.read_s, reach.compute_s - best.compute_s
-            hidden_s = waiting * compute_s if read_s <= _SLOWEST * compute_s else 0.0
             end_s = backlog_s + reach.read_s
+            others = waiting + (coming if end_s <= self.longest_s else 0.0)
+            hidden_s = others * compute_s if read_s <= _SLOWEST * compute_s else 0.0
             is_in_time = reach.read_s <= self.longest_s and end_s <= 2 * self.longest_s
             if is_in_time and (
                 not is_slow(read_s, compute_s)

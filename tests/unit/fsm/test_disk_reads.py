@@ -71,6 +71,23 @@ def test_running_requests_are_no_reason_to_wait_for_the_disk():
     assert Queue(9).choose(0, Reach(1024, 2, 1), room=Room(8, 256, 0.001)) == 0
 
 
+@pytest.mark.parametrize(
+    ("running", "prefill_share", "read_s", "reads"),
+    [(8, 0.7, 3, 1), (8, 0.5, 3, 0), (8, 0.5, 2, 1), (0, 0.9, 2, 0), (8, 0.99, 5, 0)],
+)
+def test_an_engine_that_is_busy_with_prefill_lets_a_slow_disk_help(
+    running, prefill_share, read_s, reads
+):
+    room = Room(running, 256, 0.001, prefill_share)
+    assert Queue(running + 1).choose(0, Reach(1024, read_s, 1), room=room) == 1024 * reads
+
+
+def test_a_busy_engine_gives_a_slow_disk_no_more_than_it_reads_in_time():
+    queue, room = Queue(10), Room(8, 256, 0.001, 0.9)
+    reach = Reach(1024, 0.6 * queue.reads.longest_s, 0.2 * queue.reads.longest_s)
+    assert [queue.choose(name, reach, room=room) for name in range(2)] == [1024, 0]
+
+
 def test_a_read_counts_only_while_its_request_waits_for_it():
     queue, short = Queue(2), Reach(1024, 0.08, 0.001)
     assert (queue.choose(0, short), queue.choose(1, short)) == (1024, 0)

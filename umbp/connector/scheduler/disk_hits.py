@@ -188,7 +188,8 @@ class DiskHits:
 
     def _room(self, context: RequestContext) -> Room:
         share = missing_blocks(self._rules, context.source) / self._block_count
-        return Room(len(self._batch.running), self._batch.seq_slots, share)
+        busy_share = self._prefill.busy_share(self._clock())
+        return Room(len(self._batch.running), self._batch.seq_slots, share, busy_share)
 
     def _warn(self, best: Reach, whole: Reach) -> None:
         read_s, compute_s = whole.read_s - best.read_s, whole.compute_s - best.compute_s

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Times the engine's steps that mostly prefill."""
 
+import math
 from collections import deque
 from typing import Final
 
@@ -12,6 +13,9 @@ from umbp.fsm.steps import PlannedStep
 _DECODE_TOKENS: Final = 16
 """The most tokens of a request in a step that count as decoding, with a drafter's tokens."""
 
+_LOAD_S: Final = 30.0
+"""About how many of the last seconds ``busy_share`` covers."""
+
 
 class PrefillWatch(PrefillTimes):
     """Learns prefill times from the engine's steps."""
@@ -21,6 +25,11 @@ class PrefillWatch(PrefillTimes):
         self._core = core
         # Steps with prompts, each with the mean position of its tokens, until they are received.
         self._timed: deque[tuple[PlannedStep[StepRecord], float]] = deque()
+        self._busy_s = self._counted_s = 0.0
+
+    def busy_share(self, now_s: float) -> float:
+        """Returns the share of the recent time that has gone into prefill."""
+        return self._busy_s / _LOAD_S * math.exp(min(0.0, self._counted_s - now_s) / _LOAD_S)
 
     def planned(self, step: PlannedStep[StepRecord]) -> None:
         """Learns prefill times from finished steps, and times this step if it mostly prefills."""
@@ -45,3 +54,5 @@ class PrefillWatch(PrefillTimes):
             step, position = self._timed.popleft()
             if step.seconds:  # A lost step has none.
                 self.note(step.tokens, position, step.seconds)
+                self._busy_s = _LOAD_S * self.busy_share(step.planned_s) + step.seconds
+                self._counted_s = step.planned_s
