@@ -208,6 +208,8 @@ def with_store(scenario: Scenario) -> Scenario:
         actions.insert(source.randint(0, len(actions)), fault)
     features = scenario.features - {Feature.GPU_PAUSES}
     scenario = attrs.evolve(scenario, features=features, actions=actions)
+    shared_hash = EngineOptions().hash_algorithm  # With xxhash, each process has its own hashes.
+    scenario = _with(scenario, hash_algorithm=shared_hash)
     return _with(scenario, real_pool=tuple(pool.items()), stall_limit_ms=None)
 
 

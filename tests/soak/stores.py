@@ -128,6 +128,8 @@ class StoreSurvives(Watcher):
         pool = dict(first.options.real_pool)
         pool["socket_dir"] = tempfile.mkdtemp(dir=pool["socket_dir"])
         options = attrs.evolve(first.options, real_pool=tuple(pool.items()))
+        if options.report_dir:
+            options = attrs.evolve(options, report_dir=f"{pool['socket_dir']}/reports")
         world = SimWorld(model_of(attrs.evolve(first.scenario, options=options)))
         world.weights = first.world.weights
         world.oracle.learn_epoch(0, 0)  # Its first step may load, before workers know any epoch.
