@@ -122,7 +122,7 @@ def test_host_memory_gives_its_part_if_every_rank_has_it(make_site, tmp_path):
     (log,) = reports.glob("*.lookups.jsonl")
     assert json.loads(log.read_text().splitlines()[-1])["first_missing"] is None
     *_, last = read_lookups(log)
-    assert last.why.startswith(f"the disk has {site.whole - 40} more tokens")
+    assert last.why.startswith(f"the disk or the store has {site.whole - 40} more tokens")
     assert last.cause == "slow_disk"
 
 

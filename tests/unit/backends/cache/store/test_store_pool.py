@@ -196,7 +196,8 @@ def test_a_store_that_cannot_be_written_still_serves(fleet):
     assert b.restore(keys) == 16
 
 
-def test_two_hosts_stay_below_the_capacity_and_keep_the_prompt_in_use(fleet):
+def test_two_hosts_stay_below_the_capacity_and_keep_the_prompt_in_use(fleet, monkeypatch):
+    monkeypatch.setattr(listing, "_GRACE_MS", 200)
     hosts, most = [fleet.host(400), fleet.host(400)], 0
     hosts[0].write(used := hosts[0].prompt(0, 24))
     hosts[0].write(unused := hosts[0].prompt(1, 24))
