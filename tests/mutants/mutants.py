@@ -4575,4 +4575,16 @@ MUTANTS: Final = (
         "if prefill.is_known or not tokens_per_s:",
         (f"{NEW_REPLICAS}::test_the_speed_of_earlier_replicas_decides",),
     ),
+    Mutant(
+        "the store: packs that no sample can read count as present",
+        "self._listing.hide(one.path for one in largest)",
+        "pass",
+        (f"{STORE}::test_a_new_host_replaces_the_packs_of_a_harmed_store",),
+    ),
+    Mutant(
+        "a busy engine gives a slow disk any backlog",
+        "coming if end_s <= self.longest_s else 0.0",
+        "coming",
+        ("tests/unit/fsm/test_disk_reads.py",),
+    ),
 )

@@ -178,10 +178,10 @@ class PoolServer:
         self._listener.stop()
         for connection in tuple(self._connections):
             _hang_up(connection)
+        if self._store is not None:
+            self._store.close()  # First, or a kill would leave a record for which resets wait.
         self._pools.close(CLOSE_S)
         self._epochs.close()
-        if self._store is not None:
-            self._store.close()
         os.close(self._history)
         logging.getLogger("umbp").removeHandler(self._lines)
         suffixes = ("json", "log", "manifest.json") if self._last_connection is not None else ()

@@ -101,14 +101,14 @@ class Keeper:
         if is_whole := now_s >= self._whole_s:
             # The newest packs need not wait for a long listing.
             with contextlib.suppress(OSError):
-                self._measure()
+                self._pace.tend(self.namespaces)
             self._whole_s = now_s + _RECENT_S
             self._list_whole()
         if is_whole or self._has_ended:
             self._doom_ended()
         listing.capacity_bytes = self._room_bytes()
         with contextlib.ExitStack() as stack:
-            stack.callback(self._measure)  # Also if this host may not delete.
+            stack.callback(self._pace.tend, self.namespaces)  # Also if this host may not delete.
             if due := listing.due():
                 self._objects.delete(due)
                 listing.forget(due)
@@ -116,12 +116,6 @@ class Keeper:
         if is_whole:
             self._objects.delete(self._unfinished)
             remove_dead(self._objects, {path.split("-")[3][:8] for path in _paced(listing.paths())})
-
-    def _measure(self) -> None:
-        try:
-            self._pace.tend(self.namespaces)
-        except FileNotFoundError:
-            self.note_missing()
 
     def _read_scopes(self) -> frozenset[bytes]:
         found = {one: Tokens.read(self._objects, one) for one in self.namespaces}

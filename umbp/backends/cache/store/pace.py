@@ -114,6 +114,8 @@ class Pace:
         packs = sorted(filter(None, map(Pack.parse, some)), key=lambda one: -one.size_bytes)
         largest = [one for one in packs if 2 * one.size_bytes >= packs[0].size_bytes]
         rate = sample_rate(self._objects, largest, self._clock) if largest else 0
+        if not rate:  # No load would find out, because lookups wait for a rate.
+            self._listing.hide(one.path for one in largest)
         self.reads.take(rate)
         self._samples = (*self._samples[-1:], rate) if rate else ()
         self._sampled_s, self.wants_sample = self._clock(), False

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Measures how fast a store reads, on packs that it has."""
 
+import contextlib
 import itertools
 import math
 import time
@@ -25,7 +26,8 @@ def sample_rate(
     """Returns the bytes per second of the best of a few rounds. Raises ``OSError``.
 
     Each round has four times the reads of the last, until that no longer helps. So a slow store
-    gets few reads, and one with a long latency gets many.
+    gets few reads, and one with a long latency gets many. The result is 0 if all packs that it
+    has tried are missing or too short.
     """
     turns, best = itertools.cycle(packs), 0.0
     with DaemonExecutor(objects.readers, "umbp-store-sample") as threads:
@@ -44,7 +46,8 @@ def _read(objects: Objects, pack: Pack) -> int:
     step = pack.block_bytes + SUM_BYTES
     span = range(step * min(pack.block_count, max(1, _RANGE_BYTES // pack.block_bytes)))
     size_bytes = 0
-    for piece in objects.read(pack.path, span, step, is_sample=True):
-        xxhash.xxh3_128().update(piece)  # As a load does.
-        size_bytes += len(piece)
+    with contextlib.suppress(FileNotFoundError):
+        for piece in objects.read(pack.path, span, step, is_sample=True):
+            xxhash.xxh3_128().update(piece)  # As a load does.
+            size_bytes += len(piece)
     return size_bytes

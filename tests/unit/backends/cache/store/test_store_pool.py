@@ -131,6 +131,18 @@ def test_a_harmed_pack_is_a_miss_until_a_host_has_computed_it_again(fleet, harm)
     assert fleet.host().restore(keys) == 40
 
 
+@pytest.mark.parametrize("harm", [zero, truncate])
+def test_a_new_host_replaces_the_packs_of_a_harmed_store(fleet, harm):
+    with fleet.host() as a:
+        a.write(keys := a.prompt(1, 40))
+    for file in fleet.files():
+        harm(file)
+    b = fleet.host()
+    assert b.restore(keys) == 0
+    b.write(keys)
+    assert fleet.host().restore(keys) == 40
+
+
 def test_one_missing_pack_shows_a_host_all_that_are_missing(fleet):
     a, b = fleet.host(), fleet.host()
     prompts = [a.prompt(number) for number in range(3)]
