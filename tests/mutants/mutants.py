@@ -3274,8 +3274,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "shared: all models get one server",
-        "namespace + os.fsencode(disk_path)",
-        "os.fsencode(disk_path)",
+        "namespace + os.fsencode(below)",
+        "os.fsencode(below)",
         (f"{SHARED_ENGINES}::test_each_model_gets_a_pool_of_its_own_without_an_address",),
     ),
     Mutant(
