@@ -4561,7 +4561,7 @@ MUTANTS: Final = (
         "the store: a failed reset is forgotten",
         "self._must_reset |= self._user.take_reset()",
         "self._must_reset = self._user.take_reset()",
-        (f"{STORE_RESETS}::test_a_reset_while_the_store_is_down_fails_and_is_made_up_for",),
+        (f"{STORE_RESETS}::test_so_is_the_reset_of_a_host_that_has_never_reached_the_store",),
     ),
     Mutant(
         "the store: a server confirms a reset before its engines",

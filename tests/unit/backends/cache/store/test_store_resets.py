@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from disk_rig import BLOCK, NAMESPACE, prompt
 from shared_rig import Host
-from store_pools import Fleet
+from store_pools import Fleet, Gate
 from waiting import until
 
 from umbp.backends.base import Prefix, PrefixUse
@@ -92,6 +92,17 @@ def test_a_reset_while_the_store_is_down_fails_and_is_made_up_for(fleet, impatie
     assert a.epoch.current() != before == b.epoch.current()
     a.gate.errors.clear()
     until(lambda: b.epoch.current() == a.epoch.current() != before)
+
+
+def test_so_is_the_reset_of_a_host_that_has_never_reached_the_store(fleet, impatient):
+    a, gate = fleet.host(), Gate(fleet.objects)
+    before, gate.errors["all"] = a.epoch.current(), OSError(errno.EIO, "no route")
+    b = fleet.host(gate=gate)
+    with pytest.raises(BackendError, match="no route"):
+        b.epoch.advance()
+    gate.errors.clear()
+    until(lambda: a.epoch.current() == b.epoch.current())
+    assert b.epoch.current() != before
 
 
 def test_a_host_that_no_listing_shows_has_the_reset_all_the_same(fleet):
