@@ -76,9 +76,9 @@ class Ours:
         host.complete_store(host.prepare_store([chain := Chain(keys, self._block_bytes)]).ticket)
         costs = [_timed(lambda: self._write(chain))]
         self._await(lambda: all(self._tier.contains(keys)))
-        for prepare in (lambda: None, lambda: _drop_cache(self._folder)):
+        for uncached in (None, self._folder):
             host.drop_epoch(self._epoch)
-            prepare()
+            _drop_cache(uncached)
             costs.append(_timed(lambda: self._tier.promote(chain, time.monotonic() + _PATIENCE_S)))
             if not all(host.lookup(keys)):
                 sys.exit("the pool lacks blocks that it has read")
