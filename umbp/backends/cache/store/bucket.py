@@ -131,14 +131,8 @@ class Bucket(Objects):
             client.put(path, data, use_multipart=False)
 
     def copy(self, source: str, target: str) -> None:
-        try:
-            with _plain_errors():
-                self._writes.copy(source, target)
-        except OSError as error:
-            if "InvalidArgument" in str(error):  # SeaweedFS says this of a missing source.
-                with _plain_errors():
-                    self._small.get(source)
-            raise
+        with _plain_errors():
+            self._writes.copy(source, target)
 
     def delete(self, paths: Sequence[str]) -> None:
         for first in range(0, len(paths), _PAGE):

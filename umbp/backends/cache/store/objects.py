@@ -12,8 +12,8 @@ FORMAT: Final = "v1"
 class Objects(Protocol):
     """Named objects below umbp's own prefix. A write is atomic. Thread-safe.
 
-    Every method may hang, or raise ``OSError``. That is a ``FileNotFoundError`` for a missing
-    object, and it never has a credential.
+    Every method may hang, or raise ``OSError``. That is a ``FileNotFoundError`` if a read finds
+    no object, and it never has a credential.
 
     Attributes:
         readers: How many reads at once reach the storage's rate.

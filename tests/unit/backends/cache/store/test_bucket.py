@@ -122,9 +122,10 @@ def test_a_copy_outlives_its_source(url):
     bucket.delete(["packs/a/old"])
     assert list(bucket.paths("packs")) == ["packs/b/new"]
     assert bucket.get("packs/b/new") == data
+    assert isinstance(failure(CALLS["copy"], bucket), OSError)
 
 
-@pytest.mark.parametrize("name", ["get", "read", "copy"])
+@pytest.mark.parametrize("name", ["get", "read"])
 @beside_the_server
 def test_a_missing_object_is_not_found(url, name):
     assert isinstance(failure(CALLS[name], opened(url)), FileNotFoundError)
