@@ -44,13 +44,14 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _measure(given: argparse.Namespace, entries: Sequence[Entry]) -> Samples:
-    from benchmarks.hits.fleet.run import FleetRun
-
     block_tokens, times = clock._BLOCK_TOKENS[given.family], TIMES[given.family]
     load = Load("", given.family, REPLICAS, given.gpu_tokens, block_tokens, 0, 0, POOL, 0)
     streams = clock._streams(given.trace, clock._context_tokens(load))
     samples: dict[Entry, list[dict[str, Figures]]] = defaultdict(list)
     with clock._model(load) as model, contextlib.ExitStack() as stack:
+        # The model decides how vLLM is imported.
+        from benchmarks.hits.fleet.run import FleetRun
+
         logging.disable(logging.WARNING)  # Each replica warns of the same things.
         stack.callback(logging.disable, logging.NOTSET)
         sizes = model.blocks.hash_tokens, model.blocks.context_tokens

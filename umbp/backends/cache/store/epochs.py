@@ -34,7 +34,7 @@ DEAD_S: Final = 600.0
 """The silence after which an engine counts as ended. Kubernetes gives a node up before."""
 
 _TOKEN: Final = re.compile(rb"[0-9a-f]{32}")
-_RECORD: Final = re.compile(rf"{ENGINES}/[0-9a-f]{{32}}-[0-9a-f]{{16}}")
+_RECORD: Final = re.compile(rf"{ENGINES}/[0-9a-f]{{32}}-([0-9a-f]{{16}})-(\d{{1,9}})-[0-9a-f]{{8}}")
 
 
 class Tokens(NamedTuple):
@@ -73,37 +73,37 @@ class Record(msgspec.Struct, frozen=True):
     """What an engine, or a server of ``shared``, says of itself in ``engines/``.
 
     Attributes:
-        processes: Names the boot, the container and the user that ``process_id`` is of.
         tokens: The last that all its engines have seen.
         keeps_kv: Whether a reset from outside may leave KV in vLLM's own cache.
     """
 
     host: str = "an unknown host"
     process_id: int = 0
-    processes: str = ""
     tokens: Tokens = Tokens("", "")
     keeps_kv: bool = False
 
     @classmethod
     def own(cls, tokens: Tokens, *, keeps_kv: bool) -> "Record":
-        return cls(socket.gethostname(), os.getpid(), _own_processes(), tokens, keeps_kv)
-
-    @property
-    def has_ended(self) -> bool:
-        """Whether this process can see that the record's process has ended."""
-        is_near = self.processes and self.processes == _own_processes()
-        return bool(is_near) and not _runs(self.process_id)
+        return cls(socket.gethostname(), os.getpid(), tokens, keeps_kv)
 
     def __str__(self) -> str:
         return f"process {self.process_id} on {self.host}"
 
 
 def _own_processes() -> str:
+    """Returns a hash of the boot, the container and the user for which a process id holds."""
     with contextlib.suppress(OSError):
         if os.readlink("/proc/self") == str(os.getpid()):
-            boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-            return f"{boot} {os.readlink('/proc/self/ns/pid')} {os.geteuid()}"
-    return ""
+            boot = Path("/proc/sys/kernel/random/boot_id").read_text()
+            whole = f"{boot} {os.readlink('/proc/self/ns/pid')} {os.geteuid()}"
+            return hashlib.sha256(whole.encode()).hexdigest()[:16]
+    return secrets.token_hex(8)
+
+
+def _has_ended(record_path: str) -> bool:
+    """Returns whether this process can see that a record's process has ended."""
+    found = _RECORD.fullmatch(record_path)
+    return found is not None and found[1] == _own_processes() and not _runs(int(found[2]))
 
 
 def _runs(process_id: int) -> bool:
@@ -115,7 +115,8 @@ def _runs(process_id: int) -> bool:
 
 
 def new_record_path(namespace: bytes) -> str:
-    return f"{ENGINES}/{namespace.hex()}-{secrets.token_hex(8)}"
+    """The name says whose record it is, because a killed engine cannot mend a damaged one."""
+    return f"{ENGINES}/{namespace.hex()}-{_own_processes()}-{os.getpid()}-{secrets.token_hex(4)}"
 
 
 def namespace_of(record_path: str) -> str:
@@ -131,10 +132,11 @@ def living_records(objects: Objects, now_s: float, namespace: str = "") -> dict[
     """Returns the records of the engines that may run, by path. ``now_s`` is the storage's time."""
     records = {}
     for path, renewed_s in record_times(objects).items():
-        if now_s < renewed_s + DEAD_S and namespace in ("", namespace_of(path)):
+        is_recent = now_s < renewed_s + DEAD_S
+        if is_recent and namespace in ("", namespace_of(path)) and not _has_ended(path):
             with contextlib.suppress(FileNotFoundError):
                 records[path] = _read_record(objects, path)
-    return {path: one for path, one in records.items() if not one.has_ended}
+    return records
 
 
 def _read_record(objects: Objects, path: str) -> Record:

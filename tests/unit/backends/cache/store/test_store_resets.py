@@ -127,11 +127,12 @@ def test_no_harm_to_a_token_brings_an_ended_epoch_back(fleet, harm):
     assert fleet.host().epoch.current() == a.epoch.current()
 
 
-def leave_record(fleet, age_s=0.0, **fields):
-    record = msgspec.structs.replace(
-        epochs.Record.own(epochs.Tokens("a", "b"), keeps_kv=False), **fields
-    )
-    fleet.objects.put(path := epochs.new_record_path(NAMESPACE), msgspec.json.encode(record))
+def leave_record(fleet, process_id, age_s=0.0, *, is_far=False):
+    """The record of a process on this host is damaged."""
+    record = msgspec.json.encode(epochs.Record("far", process_id))
+    near = "0" * 16 if is_far else epochs._own_processes()
+    path = f"engines/{NAMESPACE.hex()}-{near}-{process_id}-{'0' * 8}"
+    fleet.objects.put(path, record if is_far else record[:20])
     os.utime(fleet.objects.path / "v1" / path, (time.time() - age_s,) * 2)
 
 
@@ -140,10 +141,10 @@ def test_a_reset_waits_for_no_engine_that_has_surely_ended(fleet, impatient):
     fleet.host().close()
     with subprocess.Popen(["true"]) as ended:
         ended.wait()
-    leave_record(fleet, process_id=ended.pid)
-    leave_record(fleet, epochs.DEAD_S + 5, processes="far")
+    leave_record(fleet, ended.pid)
+    leave_record(fleet, ended.pid, epochs.DEAD_S + 5, is_far=True)
     a.epoch.advance()
-    leave_record(fleet, epochs.DEAD_S - 60, processes="far", host="far", process_id=ended.pid)
+    leave_record(fleet, ended.pid, epochs.DEAD_S - 60, is_far=True)
     with pytest.raises(BackendError, match=f"^process {ended.pid} on far did not"):
         a.epoch.advance()
 
