@@ -163,7 +163,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     add = parser.add_argument
     add("store", nargs="?", default=".", help="a folder on the volume, or the URL of a bucket")
-    add("--block-kib", nargs="*", type=int, default=(64, 256, 2048))
+    add("--block-kib", nargs="*", type=int, default=(64, 2048))
     add("--total-mib", type=int, default=512)
     add("--rounds", type=int, default=5)
     add("--listed-tb", nargs="*", type=float, default=(1, 10), help="in sparse files of a folder")
