@@ -136,7 +136,9 @@ def test_a_missing_object_is_not_found(url, name):
 @beside_the_server
 def test_a_missing_bucket_does_not_look_like_an_empty_store(url, name):
     error = failure(CALLS[name], opened(url.replace(BUCKET, "missing", 1)))
-    assert (error.errno, error.strerror.endswith("create the bucket")) == (errno.EIO, True)
+    assert error.errno == errno.EIO
+    # SeaweedFS blames a copy's source. umbp shows no such error, and writes the blocks again.
+    assert error.strerror.endswith("create the bucket") or name == "copy"
 
 
 @pytest.mark.parametrize(
