@@ -5,7 +5,6 @@ The pool is pinned only for these copies, and never during I/O. So a store that 
 memory from the engine.
 """
 
-import threading
 from collections.abc import Iterator
 
 import numpy as np
@@ -14,8 +13,8 @@ import numpy.typing as npt
 from umbp.backends.base import Int64Array
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.disk.formats import checksum
-from umbp.backends.cache.disk.segments import new_pages
 from umbp.backends.cache.manager import LocalManager
+from umbp.backends.cache.store.buffer import ThreadBuffer
 from umbp.backends.cache.store.packs import PACK_BYTES, SUM_BYTES
 from umbp.errors import BackendError
 
@@ -26,28 +25,23 @@ class Damaged(BackendError):
     """A pack is too short, or a block's checksum is wrong."""
 
 
-class _Buffer(threading.local):
-    pages = memoryview(b"")
-
-
 class Blocks:
     """Moves the objects of ``host``, which lie in ``memory``. Thread-safe."""
 
     def __init__(self, host: LocalManager, memory: memoryview) -> None:
         self._host = host
         self._memory = np.frombuffer(memory, np.uint8)
-        self._buffer = _Buffer()
+        self._buffer = ThreadBuffer(PACK_BYTES)
 
     def collect(self, chain: Chain) -> tuple[list[bytes], memoryview]:
         """Returns the keys that host memory has, and their pack, until this thread's next call."""
         size = chain.object_bytes
         step = size + SUM_BYTES
-        if len(self._buffer.pages) < step * len(chain.keys):
-            self._buffer.pages = new_pages(max(PACK_BYTES, step * len(chain.keys)))
+        pages = self._buffer.get(step * len(chain.keys))
         pins = self._host.pin_present([chain])
         try:
             keys = [chain.keys[at] for at in pins.positions[0].tolist()]
-            pack = self._buffer.pages[: step * len(keys)]
+            pack = pages[: step * len(keys)]
             rows = _rows(pack, size)
             for some, blocks in self._runs(pins.offsets[0], size):
                 rows[some] = blocks

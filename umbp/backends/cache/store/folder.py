@@ -10,7 +10,6 @@ import errno
 import os
 import secrets
 import shutil
-import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path, PurePath
 from typing import Final
@@ -18,7 +17,7 @@ from typing import Final
 from umbp.backends.cache.disk.folder import require_private
 from umbp.backends.cache.disk.mounts import is_empty_dir, unmounted_point
 from umbp.backends.cache.disk.room import room_bytes
-from umbp.backends.cache.disk.segments import new_pages
+from umbp.backends.cache.store.buffer import ThreadBuffer
 from umbp.backends.cache.store.objects import FORMAT, Objects
 from umbp.backends.cache.store.packs import PACK_BYTES
 from umbp.backends.epoch_file import sync
@@ -34,10 +33,6 @@ _SMALL_BYTES_MAX: Final = 16 << 20
 _READ: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
 
 
-class _Buffer(threading.local):
-    pages = memoryview(b"")
-
-
 class Folder(Objects):
     """The objects in this user's private folder on ``volume``. The first write makes the folder."""
 
@@ -49,7 +44,7 @@ class Folder(Objects):
         self._root = f"{self.path}/{FORMAT}/"
         self._checked: os.stat_result | None = None
         self._is_node = False
-        self._buffer = _Buffer()
+        self._buffer = ThreadBuffer(_PIECE_BYTES)
 
     def paths(self, folder: str, after: str = "") -> Iterator[str]:
         if self._exists():
@@ -71,14 +66,13 @@ class Folder(Objects):
         self, path: str, span: range, step: int, *, is_sample: bool = False
     ) -> Iterator[memoryview]:
         piece_bytes = max(1, _PIECE_BYTES // step) * step
-        if len(self._buffer.pages) < piece_bytes:
-            self._buffer.pages = new_pages(max(piece_bytes, _PIECE_BYTES))
+        pages = self._buffer.get(piece_bytes)
         with _stale_as_gone(), open(os.open(self._root + path, _READ), "rb", 0) as opened:
             file = opened.fileno()
             if is_sample:
                 os.posix_fadvise(file, span.start, len(span), os.POSIX_FADV_DONTNEED)
             for at in range(span.start, span.stop, piece_bytes):
-                piece = self._buffer.pages[: min(piece_bytes, span.stop - at)]
+                piece = pages[: min(piece_bytes, span.stop - at)]
                 if os.preadv(file, [piece], at) < len(piece):
                     return
                 yield piece

@@ -57,7 +57,7 @@ def namespace_objects(objects: Objects) -> dict[str, dict[str, float]]:
 
 
 def remove_dead(objects: Objects, with_packs: Collection[str]) -> None:
-    """Deletes the records of ended engines, and the objects of namespaces that nobody uses.
+    """Deletes the records of engines that have ended, and the objects of unused namespaces.
 
     ``with_packs`` has the first eight hex digits of the namespaces that have packs.
     """

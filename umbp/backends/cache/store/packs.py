@@ -63,7 +63,7 @@ class Pack(NamedTuple):
 
     @classmethod
     def parse(cls, path: str) -> "Pack | None":
-        """Returns None if this is no path of a pack."""
+        """Returns the pack that ``path`` names, or None for any other path."""
         if (found := _PACK.fullmatch(path)) is None:
             return None
         high, middle, low, rank, block_bytes, scope, tags = found.groups()
