@@ -137,7 +137,9 @@ def test_after_an_error_at_any_call_everything_restores(tmp_path, monkeypatch, n
     live(folder)
     sites = list(faults.seen)
     assert {"preadv", "pwritev", "pwrite", "truncate", "flock"} <= {site[0] for site in sites}
-    for number, site in enumerate(sites, ERRORS.index(name)):
+    for site in sites:
+        # A fuller volume has more calls, which must not change the spans of the others.
+        number = ERRORS.index(name) + sum(line for _, line in site[1:])
         print(site)  # noqa: T201 - pytest shows it after a failure
         shutil.rmtree(folder.path)
         fill(folder)

@@ -8,7 +8,7 @@ from unittest import mock
 
 import attrs
 from disk_rig import BLOCK, NAMESPACE, DiskRig
-from waiting import until
+from waiting import PATIENCE_S, until
 from worker_sites import SITE
 
 from umbp.backends.base import Prefix, PrefixUse
@@ -16,6 +16,7 @@ from umbp.backends.cache.store import epoch_poller, epochs, health, keeper, pack
 from umbp.backends.cache.store.folder import Folder
 from umbp.backends.cache.store.url import StoreUrl
 from umbp.backends.memory import MemoryBackend, MemoryOptions
+from umbp.errors import ConfigError
 from umbp.keys import KeySpace
 from umbp.testing.kv_memory import GroupShape, KVShape, make_kv_memory
 
@@ -94,7 +95,11 @@ class StoreHost(DiskRig):
         self._kv = make_kv_memory(KVShape.LBH, groups, block_count=256)
         with mock.patch.object(StoreUrl, "open", return_value=self.gate):
             self.pool = MemoryBackend.open_worker(self.options, attrs.evolve(SITE, **site))
-            self.pool.register(attrs.evolve(self._kv.memory, namespace=namespace))
+            try:
+                self.pool.register(attrs.evolve(self._kv.memory, namespace=namespace))
+            except ConfigError:
+                self.pool.close(PATIENCE_S)  # Its threads would list the folder in later tests.
+                raise
             self.epoch = MemoryBackend.record_resets(self.options, namespace)
             self.epoch.current()
 

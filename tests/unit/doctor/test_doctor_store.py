@@ -198,7 +198,8 @@ def test_a_cached_listing_gets_a_warning(tmp_path, monkeypatch, stale, words):
     paths, calls = Folder.paths, []
 
     def cached(self, *where):
-        calls.append(where)
+        if self.path.is_relative_to(tmp_path):
+            calls.append(where)
         return paths(self, *where) if len(calls) > stale else iter(())
 
     monkeypatch.setattr(Folder, "paths", cached)

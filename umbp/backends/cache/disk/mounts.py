@@ -162,8 +162,16 @@ def _mount_point(path: Path) -> Path | None:
     return mount.point if mount else None
 
 
+def _open_innermost(path: Path) -> int:
+    """Opens a resolved path, or the innermost directory above it that exists."""
+    for one in (path, *path.parents)[:-1]:
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+            return os.open(one, os.O_PATH)
+    return os.open(path.anchor, os.O_PATH)
+
+
 def _mount_of(path: Path) -> _Mount | None:
-    descriptor = os.open(next(one for one in (path, *path.parents) if one.exists()), os.O_PATH)
+    descriptor = _open_innermost(path)
     try:
         ids = [
             row[1] for row in _rows(Path(f"/proc/self/fdinfo/{descriptor}")) if row[0] == "mnt_id:"

@@ -159,8 +159,10 @@ class Writer:
         if parts.keeper.is_late or parts.errors.has("write", _RETRY_S):
             return
         while len(self._running) < WRITERS and (self._old_paths or self._packs):
+            capacity_bytes = parts.listing.capacity_bytes
             coming_bytes = sum(one.size_bytes for one in self._running.values())
-            if parts.listing.used_bytes + coming_bytes >= parts.listing.capacity_bytes:
+            next_bytes = capacity_bytes / _PACKS_MIN
+            if parts.listing.used_bytes + coming_bytes + next_bytes >= capacity_bytes:
                 parts.keeper.has_work.set()
                 return
             if self._old_paths:

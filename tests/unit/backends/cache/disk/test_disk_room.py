@@ -1,7 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """One formula gives a disk its part of any volume."""
 
+import errno
 import itertools
+import os
 from pathlib import Path
 
 import pytest
@@ -73,6 +75,18 @@ def test_a_disk_that_follows_a_growing_program_keeps_the_kubelet_content():
     for others in OTHERS[6:164]:
         sizes = settle(sizes, others)[-1]
         assert 1 - others - 0.005 - sizes[0] > KUBELET - 0.005 * (others > 0.8)
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.ENOENT])
+def test_a_volume_that_fails_each_call_has_no_known_mount(tmp_path, monkeypatch, code):
+    def fail(*_, **__):
+        raise OSError(code, os.strerror(code))
+
+    with monkeypatch.context() as patch:
+        for name in ("open", "stat"):
+            patch.setattr(os, name, fail)
+        with pytest.raises(OSError, match=os.strerror(code)):
+            mounts.is_empty_dir(tmp_path)
 
 
 @pytest.mark.parametrize(
