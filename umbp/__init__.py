@@ -3,7 +3,7 @@
 
 from umbp.utils.text import log_as_text
 
-__version__ = "0.17.0"
+__version__ = "0.18.0"
 
 __all__ = ["__version__"]
 

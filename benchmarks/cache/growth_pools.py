@@ -8,6 +8,8 @@ import itertools
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from benchmarks.cache.stores import PIECE_BYTES
+
 
 class Part(NamedTuple):
     """The objects of one cache group in a transfer."""
@@ -25,7 +27,6 @@ class Pool:
         from umbp.backends.cache.base import Chain
         from umbp.backends.cache.manager import LocalManager
         from umbp.backends.cache.policies.priority import PriorityPolicy
-        from umbp.backends.host.limits import PIECE_BYTES
 
         self._manager = LocalManager(capacity_bytes, PriorityPolicy, piece_bytes=PIECE_BYTES)
         self._manager.register(sizes)

@@ -27,6 +27,8 @@ from typing import Final
 from benchmarks.common.measure import REPOSITORY
 
 BLOCK_BYTES: Final = 2 << 20
+PIECE_BYTES: Final = 16 << 30
+"""As in umbp. It stands here, so that all checkouts get the same."""
 POOL_BLOCKS: Final = 50_000
 LONG_BLOCKS: Final = 1000
 SHORT_BLOCKS: Final = 44
@@ -38,7 +40,6 @@ WITH_MESSAGES: Final = "shared, with messages"
 
 _MODULES: Final = {
     "records": "umbp.backends.records",
-    "limits": "umbp.backends.host.limits",
     "lru": "umbp.backends.cache.policies.lru",
     "priority": "umbp.backends.cache.policies.priority",
     **{name: f"umbp.backends.cache.{name}" for name in ("base", "manager", "client", "server")},
@@ -69,7 +70,7 @@ class Pool:
         self._code = code
         policy = code.priority.PriorityPolicy if backend == MEMORY else code.lru.LruPolicy
         self._manager = code.manager.LocalManager(
-            POOL_BLOCKS * BLOCK_BYTES, policy, piece_bytes=code.limits.PIECE_BYTES
+            POOL_BLOCKS * BLOCK_BYTES, policy, piece_bytes=PIECE_BYTES
         )
         self._manager.register([BLOCK_BYTES])
         self._clock = time.thread_time

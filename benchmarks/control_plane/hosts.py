@@ -21,11 +21,11 @@ from umbp.backends.base import LookupPart, LookupQuestion
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.cache.policies.priority import PriorityPolicy
-from umbp.backends.host.limits import PIECE_BYTES
 from umbp.backends.lookup.client import SocketLookupClient
 from umbp.backends.lookup.ports import KeyPair, RemoteSocket
 from umbp.backends.lookup.server import LookupServer
 from umbp.keys import NAMESPACE_BYTES, KeySpace
+from umbp.machine.limits import PIECE_BYTES
 
 RANKS: Final = 16
 _LAYOUTS: Final = {

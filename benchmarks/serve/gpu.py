@@ -6,7 +6,7 @@ import importlib
 import os
 from typing import Any
 
-from umbp.backends.host.rocm import is_rocm
+from umbp.machine.rocm import is_rocm
 
 
 @functools.cache

@@ -25,8 +25,8 @@ from benchmarks.serve.gpu import ask_gpu
 from benchmarks.serve.plan import Start, batches
 from benchmarks.serve.record import Record
 from benchmarks.serve.servers import Server, end, launched
-from umbp.backends.host.limits import memory_limits
 from umbp.errors import UmbpError
+from umbp.machine.limits import memory_limits
 
 _POLL_S: Final = 0.2
 

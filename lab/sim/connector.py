@@ -87,6 +87,9 @@ class SimStoreConnector(SiteConnector):
         configured: tuple[ConnectorConfig, dict[str, Any]] = known[name]
         return configured
 
+    def _size_pool(self, config: ConnectorConfig) -> ConnectorConfig:
+        return config  # A simulated pool counts objects, and must not depend on this host.
+
     def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
         super().bind_kv_cache_manager(kv_cache_manager)
         if self._kv_events is not None:

@@ -14,13 +14,13 @@ from vllm.engine.arg_utils import EngineArgs
 from vllm.platforms import current_platform
 
 from umbp.backends.base import HostSite, PoolSite
-from umbp.backends.host.limits import memory_limits
-from umbp.connector.start.bound_pools import danger_of_bound_workers
 from umbp.connector.start.config import read_options
 from umbp.connector.start.preflight import check_engine
 from umbp.connector.vllm_compat.numa_bind import worker_nodes
 from umbp.doctor.config_file import ConfigFile
 from umbp.doctor.plan import read_plan
+from umbp.machine.checks import check_memory
+from umbp.machine.machine import Machine
 
 pytestmark = pytest.mark.oldest
 
@@ -126,9 +126,11 @@ def test_an_automatic_binding_and_ray_confine_nothing(configure):
 
 def test_a_server_of_standalone_has_only_the_node_of_the_worker_that_starts_it(host):
     raw = {"backend": "standalone", "auto_start": True, "capacity_bytes": 600 * GIB}
-    options = read_options(raw | {"address": f"unix://{host.root}/a.grpc.sock"})[2]
-    site, memory = HostSite(rank_count=2), memory_limits(host.root)
-    assert "up to 600 GiB" in danger_of_bound_workers(options, site, [0, 1], memory).what
+    _, backend, options = read_options(raw | {"address": f"unix://{host.root}/a.grpc.sock"})
+    (danger,) = check_memory(
+        backend.footprint(options, HostSite(rank_count=2)), Machine.here([0, 1])
+    )
+    assert "up to 600 GiB" in danger.what
 
 
 @pytest.mark.parametrize(("flags", "warns"), [(BIND, False), ({}, True)])

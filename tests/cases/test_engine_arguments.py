@@ -12,10 +12,10 @@ from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.engine.arg_utils import AsyncEngineArgs, EngineArgs
 from vllm.v1.request import RequestStatus
 
-from umbp.backends.host.limits import MemoryLimits
 from umbp.connector.start.support import recomputes_failed_loads
 from umbp.connector.vllm_compat import release_of
 from umbp.errors import ConfigError
+from umbp.machine.limits import MemoryLimits
 
 SMALL = {"total_capacity_bytes": "16MiB"}
 TWO_NODES = {"nnodes": 2, "distributed_executor_backend": "mp"}
@@ -70,11 +70,13 @@ def test_standalone_on_several_nodes_is_told_to_use_memory(configure):
 
 def test_each_node_checks_its_own_part_of_the_memory(configure, monkeypatch):
     limits = MemoryLimits(total_bytes=8 << 30, available_bytes=6 << 30)
-    monkeypatch.setattr("umbp.backends.host.options.memory_limits", lambda: limits)
+    monkeypatch.setattr("umbp.machine.limits.memory_limits", lambda: limits)
     ranks = {"tensor_parallel_size": 2, **TWO_NODES}
     configure(ours(total_capacity_bytes="12GiB"), **ranks)
     configure(ours(capacity_bytes="6GiB"), **ranks)
-    with pytest.raises(ConfigError, match=r"14 GiB \(7 GiB on this host\).* at most 9 GiB$"):
+    with pytest.raises(
+        ConfigError, match=r"14 GiB, which makes 7 GiB on this host.* at most 9 GiB$"
+    ):
         configure(ours(total_capacity_bytes="14GiB"), **ranks)
 
 
@@ -202,9 +204,9 @@ def test_on_rocm_ranks_with_the_same_kv_each_count_a_shared_pool(
     rig_folder, monkeypatch, caplog, heads, warns
 ):
     limits = MemoryLimits(total_bytes=1000 << 30, available_bytes=900 << 30)
-    monkeypatch.setattr("umbp.backends.host.limits.memory_limits", lambda: limits)
-    monkeypatch.setattr("umbp.backends.host.rocm.is_rocm", lambda: True)
-    monkeypatch.setattr("umbp.backends.host.amd_driver._ROOT", rig_folder)
+    monkeypatch.setattr("umbp.machine.limits.memory_limits", lambda: limits)
+    monkeypatch.setattr("umbp.machine.rocm.is_rocm", lambda: True)
+    monkeypatch.setattr("umbp.machine.amd_driver._ROOT", rig_folder)
     EngineArgs(
         model=model_config(rig_folder).model,
         skip_tokenizer_init=True,
@@ -221,8 +223,8 @@ def test_on_nvidia_page_tables_get_a_warning_if_vllm_fills_the_gpu(
     rig_folder, monkeypatch, caplog, share, warns
 ):
     limits = MemoryLimits(total_bytes=2000 << 30, available_bytes=1900 << 30)
-    monkeypatch.setattr("umbp.backends.host.limits.memory_limits", lambda: limits)
-    monkeypatch.setattr("umbp.backends.host.rocm.is_rocm", lambda: False)
+    monkeypatch.setattr("umbp.machine.limits.memory_limits", lambda: limits)
+    monkeypatch.setattr("umbp.machine.rocm.is_rocm", lambda: False)
     monkeypatch.setattr("umbp.connector.vllm_compat.gpu_memory.is_cuda", lambda: True)
     monkeypatch.setattr("umbp.connector.vllm_compat.gpu_memory.total_bytes", lambda: 80 << 30)
     monkeypatch.setattr("mmap.PAGESIZE", 4096)

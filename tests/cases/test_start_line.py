@@ -148,8 +148,8 @@ def test_the_line_has_the_total_of_a_host_with_several_engines(
 def test_on_rocm_the_line_advises_huge_pages_for_a_large_pool(
     rig_folder, caplog, monkeypatch, is_rocm
 ):
-    monkeypatch.setattr("umbp.backends.host.rocm.is_rocm", lambda: is_rocm)
-    monkeypatch.setattr("umbp.connector.start.host_pools._LARGE_BYTES", 64 << 20)
+    monkeypatch.setattr("umbp.machine.rocm.is_rocm", lambda: is_rocm)
+    monkeypatch.setattr("umbp.machine.gpu_checks.PAUSING_BYTES", 64 << 20)
     caplog.set_level(logging.INFO, "umbp")
     engine = Engine(rig_folder, options={"capacity_bytes": "64MiB"})
     connector = UMBPConnector(

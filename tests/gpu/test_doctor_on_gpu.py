@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from umbp.doctor.copy_paths import examine
-from umbp.doctor.finding import Level
+from umbp.machine.finding import Level
 
 pytestmark = [
     pytest.mark.gpu,

@@ -13,9 +13,9 @@ import torch
 from device_kv import Shape, assert_round_trip, make_kv, site
 
 from umbp.backends.cache.memory_file import create_memory_file
-from umbp.backends.host import limits
 from umbp.backends.host.buffer import open_buffer, page_lock
 from umbp.backends.memory import MemoryBackend, MemoryOptions
+from umbp.machine import limits
 
 pytestmark = [
     pytest.mark.gpu,

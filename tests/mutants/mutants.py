@@ -4178,15 +4178,27 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
+        "host memory: an engine without a size takes the share of all GPUs",
+        "min(taken / gpus, Fraction(1))",
+        "Fraction(1)",
+        ("tests/unit/machine/test_chosen_size.py",),
+    ),
+    Mutant(
+        "host memory: a container that sees one GPU takes the whole host",
+        "return share(int(count)), share(",
+        "return share(usable or count), share(",
+        ("tests/unit/machine/test_chosen_size.py",),
+    ),
+    Mutant(
         "host memory: each NVIDIA GPU maps the pools of all ranks",
-        "self.counted.processes // self.gpu_count",
-        "self.counted.processes",
+        "gpu_count * mmap.PAGESIZE",
+        "mmap.PAGESIZE",
         ("tests/unit/doctor/test_nvidia_tables.py::test_both_count_what_one_rank_page_locks",),
     ),
     Mutant(
         "host memory: a lower share of the GPU leaves no room for page tables",
-        "if tables <= headroom:",
-        "if False:",
+        "if tables > headroom:",
+        "if True:",
         (
             "tests/unit/doctor/test_nvidia_tables.py::test_the_advised_share_ends_the_warning_and_a_larger_one_does_not",
         ),
@@ -4295,7 +4307,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "Linux: the engines of a shared pool each take only a part of it",
-        "takers = ranks  #",
+        "takers = site.local_ranks  #",
         "takers = len(nodes)  #",
         ("tests/cases/test_bound_workers.py",),
     ),

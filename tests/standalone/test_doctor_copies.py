@@ -4,7 +4,7 @@
 import torch
 
 from umbp.doctor.copy_paths import examine
-from umbp.doctor.finding import Level
+from umbp.machine.finding import Level
 
 
 def last_finding(options):

@@ -3,10 +3,10 @@
 
 from typing import Any
 
-from umbp.doctor.finding import Finding, Level
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan, read_plan
 from umbp.doctor.table import CHECKS, examine
+from umbp.machine.finding import Finding, Level
 
 
 def look(subject: str, host: Host, plan: EnginePlan) -> Finding:

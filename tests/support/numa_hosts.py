@@ -1,12 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
 """Hosts whose memory is not simply that of their CPUs, as Linux and NVIDIA's driver show them."""
 
+from pathlib import Path
+
 from fake_host import GIB, NO_GPU
 
 from umbp.backends.base import HostSite
-from umbp.backends.host import limits
-from umbp.connector.start.config import read_options
+from umbp.connector.start.config import ConnectorConfig, check_backend, read_options
 from umbp.doctor.host import Probed
+from umbp.machine import limits
 
 NODES = "sys/devices/system/node"
 DRIVER = "proc/driver/nvidia/gpus"
@@ -26,11 +28,11 @@ BACKENDS = {
 def use(host, monkeypatch):
     """Makes engines and servers of this process read the host."""
     monkeypatch.setattr(limits.memory_limits, "__defaults__", (host.root,))
-    for module in ("huge_pages", "options", "amd_driver"):
-        monkeypatch.setattr(f"umbp.backends.host.{module}._ROOT", host.root)
-    monkeypatch.setattr("umbp.backends.host.rocm.is_rocm", bool)
-    monkeypatch.setattr("umbp.backends.host.numa_policy.refusal", host.why_no_numa_policy)
-    for module in ("backends.shared", "backends.sharing.address"):
+    for module in ("huge_pages", "amd_driver"):
+        monkeypatch.setattr(f"umbp.machine.{module}._ROOT", host.root)
+    monkeypatch.setattr("umbp.machine.rocm.is_rocm", bool)
+    monkeypatch.setattr("umbp.machine.numa_policy.refusal", host.why_no_numa_policy)
+    for module in ("backends.sharing.checks", "backends.sharing.address"):
         monkeypatch.setattr(f"umbp.{module}.default_servers", list)
     return host
 
@@ -96,4 +98,9 @@ def gh200(host):
 def check(raw, **site):
     """Runs the backend's checks, as an engine does before it loads the model."""
     _, backend, options = read_options(raw)
-    backend.check_host(options, HostSite(**{"rank_count": 1} | site))
+    check_backend(backend, options, HostSite(**{"rank_count": 1} | site))
+
+
+def config_of(raw):
+    """Returns the configuration of an engine with one rank."""
+    return ConnectorConfig(*read_options(raw), 1, 0, "engine", Path("/"))

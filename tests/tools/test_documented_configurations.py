@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import yaml
 
-from umbp.backends.host.amd_driver import amd_driver
-from umbp.backends.host.limits import MemoryLimits
 from umbp.connector.start.config import read_options
+from umbp.machine.amd_driver import amd_driver
+from umbp.machine.limits import MemoryLimits
 
 ROOT = Path(__file__).parents[2]
 PAGES = (ROOT / "README.md", *sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("deploy/*.sh")]))

@@ -21,8 +21,8 @@ import attrs
 from benchmarks.common.measure import origin
 from gpu_run import ROOT, CannotRun
 from gpu_run.environment import in_front
-from umbp.backends.host import huge_pages
-from umbp.backends.host.limits import memory_limits
+from umbp.machine import huge_pages
+from umbp.machine.limits import memory_limits
 
 GIB: Final = 1 << 30
 

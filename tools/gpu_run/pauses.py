@@ -7,7 +7,7 @@ from typing import Final
 
 from gpu_run.folder import Folder
 from gpu_run.guard import descendants
-from umbp.backends.host.gpu_pauses import read_evicted
+from umbp.machine.gpu_pauses import read_evicted
 
 _ROOT: Final = Path("/")
 

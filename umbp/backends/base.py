@@ -57,6 +57,7 @@ from umbp.backends.records import TransferOutcome as TransferOutcome
 from umbp.backends.records import TransferPart as TransferPart
 from umbp.backends.records import WorkerSite as WorkerSite
 from umbp.errors import UsageError
+from umbp.machine.footprint import Footprint as Footprint
 from umbp.prefix_use import PrefixUse as PrefixUse
 
 BACKEND_API: Final = 2
@@ -351,6 +352,15 @@ class Backend(_Contract, abc.ABC):
         The engine calls this before it loads the model, and ``umbp doctor`` calls it, too. It must
         be quick, leave nothing behind, and load no native library.
         """
+
+    @classmethod
+    def footprint(cls, options: Any, site: HostSite) -> Footprint:
+        """Returns what the pools take from this host. The default is "unknown".
+
+        The engine and ``umbp doctor`` check this against the host's memory, huge pages, NUMA nodes
+        and GPU driver. It must be quick, and load no native library.
+        """
+        return Footprint(site)
 
     @classmethod
     def stages_kv(cls, options: Any) -> bool:

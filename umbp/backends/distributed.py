@@ -26,7 +26,6 @@ import attrs
 
 from umbp.backends.base import (
     BACKEND_API,
-    HostSite,
     JobResult,
     KVMemory,
     PoolStats,
@@ -42,6 +41,7 @@ from umbp.backends.mori.client import MoriClient
 from umbp.backends.mori.columns import GroupColumns
 from umbp.backends.mori.library import MoriLibrary, load_mori
 from umbp.backends.mori.lookup import MoriLookup
+from umbp.backends.mori.master.address import MasterAddress
 from umbp.backends.mori.master.detour import Detour
 from umbp.backends.mori.master.epochs import EpochMarkers, MasterEpoch
 from umbp.backends.mori.master.index_size import allow_for_index
@@ -69,7 +69,6 @@ from umbp.backends.mori.refresh import LeaseBudget
 from umbp.backends.mori.rpc import RpcChannel
 from umbp.backends.mori.transfers import ObjectClient, Transfers, open_checked_transfers
 from umbp.backends.own_epoch import OwnEpoch
-from umbp.backends.records import PoolSite
 from umbp.errors import BackendUnavailable
 
 logger = logging.getLogger(__name__)
@@ -234,11 +233,9 @@ class DistributedBackend(MoriBackend, SharedBackend):
         return options.dedup_tp_replicated_kv and bool(options.io_engine_host)
 
     @classmethod
-    def check_host(cls, options: DistributedOptions, site: HostSite) -> None:
-        super().check_host(options, site)
-        if site.has_workers:
-            pools = (site.pools or PoolSite.equal(site.rank_count)) * site.engine_count
-            warn_of_small_pages(options, pools, pools)
+    def master_of(cls, options: DistributedOptions) -> MasterAddress:
+        """See ``HasMaster``."""
+        return options.master()
 
     @classmethod
     def open_worker(cls, options: DistributedOptions, site: WorkerSite) -> DistributedPool:
@@ -246,8 +243,8 @@ class DistributedBackend(MoriBackend, SharedBackend):
         require_device("distributed", site)
         options.require_numa_node()
         capacity_bytes = options.capacity_at(site)
-        # With Ray or several nodes, ``check_host`` has not seen this host.
-        warn_of_small_pages(options, site.pools_on_host, [site.pool])
+        # With Ray or several nodes, no check has seen this host.
+        warn_of_small_pages(options, site)
         library = load_mori(options.log_level, default_read_lease_ms=READ_LEASE_MS)
         return DistributedPool(options, site, capacity_bytes, library)
 

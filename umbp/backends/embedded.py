@@ -9,7 +9,15 @@ from typing import Final
 
 import attrs
 
-from umbp.backends.base import BACKEND_API, JobResult, Prefix, TransferJob, WorkerSite
+from umbp.backends.base import (
+    BACKEND_API,
+    Footprint,
+    HostSite,
+    JobResult,
+    Prefix,
+    TransferJob,
+    WorkerSite,
+)
 from umbp.backends.history import History
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.job_runner import JobLanes, TransferKind
@@ -21,6 +29,7 @@ from umbp.backends.mori.options import (
     log_level_option,
     put_retries_option,
     require_device,
+    with_mori_pages,
 )
 from umbp.backends.mori.pages import OWN_ROOM, plan_pool
 from umbp.backends.mori.pool import ClientPool
@@ -79,6 +88,9 @@ class EmbeddedOptions(PoolOptions):
                 f"option low_watermark is {self.low_watermark}, expected less than high_watermark, "
                 f"which is {self.high_watermark or 'below 1'}; lower it"
             )
+
+    def footprint(self, site: HostSite) -> Footprint:
+        return with_mori_pages(super().footprint(site), use_hugepages=self.use_hugepages)
 
 
 class EmbeddedPool(ClientPool):

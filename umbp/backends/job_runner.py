@@ -28,6 +28,8 @@ from umbp.errors import BackendStalled, UsageError
 from umbp.utils.text import one_line
 from umbp.utils.threads import Thread
 
+TRANSFER_THREADS_MAX: Final = 16
+
 MAX_LOADS_BEFORE_STORE: Final = 8
 """How many loads may overtake a store. Requests wait for loads, but waiting stores pin blocks."""
 

@@ -8,7 +8,8 @@ contract in ``umbp.backends.base``.
 import contextlib
 import logging
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -41,15 +42,16 @@ from umbp.backends.cache.store.tier import StoreShare, StoreTier
 from umbp.backends.cache.store.url import StoreUrl
 from umbp.backends.cache.tiered import TieredManager
 from umbp.backends.history import History
-from umbp.backends.host import disk, huge_pages, limits, store
-from umbp.backends.host.amd_driver import Registrations
-from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
+from umbp.backends.host import disk, store
+from umbp.backends.host.memory_volume import growth_bytes
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.host.pool import HostCache, HostPool, require_torch
-from umbp.backends.host.rocm import is_rocm
-from umbp.backends.records import PoolSite
 from umbp.backends.shared_epoch import EpochStart, SharedEpoch
 from umbp.errors import ConfigError
+from umbp.machine import huge_pages, limits
+from umbp.machine.amd_driver import Registrations
+from umbp.machine.footprint import SET_HUGE_PAGES, Footprint
+from umbp.machine.rocm import is_rocm
 from umbp.options import option
 
 logger = logging.getLogger(__name__)
@@ -89,48 +91,20 @@ class MemoryOptions(PoolOptions):
         """Whether a disk's writes also have a daily limit."""
         return self.disk_write_bytes_per_s is None
 
-    def registrations(self, site: HostSite) -> Registrations:
-        ranks = _ranks_on_host(site)
+    def footprint(self, site: HostSite) -> Footprint:
+        pools, ranks = super().footprint(site), site.local_ranks
         copies = min(site.kv_copies or ranks, ranks) if MemoryBackend.keeps_one_copy(self) else 1
-        return Registrations(copies, is_guess=site.kv_copies is None)
-
-    def gets_huge_pages(self, sizes: Sequence[int], root: Path) -> bool:
-        if self.use_hugepages is None:
-            return not huge_pages.shortage(sum(map(huge_pages.whole_pages, sizes)), root)
-        return self.use_hugepages
-
-    def huge_pages_at(self, site: HostSite) -> int:
-        """Returns the most huge pages that the pools of a host take, however ranks share them."""
-        ranks = _ranks_on_host(site)
-        size_bytes = self.bytes_of(site.pools or PoolSite.equal(site.rank_count, is_shared=True))
-        return max(huge_pages.whole_pages(size_bytes), ranks) * site.engine_count
-
-
-def _ranks_on_host(site: HostSite) -> int:
-    return sum(len(one.ranks) for one in site.pools) or site.rank_count
-
-
-def _check_huge_pages(options: MemoryOptions, site: HostSite) -> None:
-    needed, node = options.huge_pages_at(site), options.numa_node
-    problem = huge_pages.shortage(needed)
-    huge_pages.refuse_or_warn(problem, is_required=bool(options.use_hugepages))
-    if node is not None and not problem and (far := huge_pages.shortage_on_node(needed, node)):
-        logger.warning("%s", far)
-
-
-def _warn_of_disk_in_memory(options: MemoryOptions, site: HostSite) -> None:
-    """Warns if ``disk_path`` lies in memory, and the disk and the pools may not fit together.
-
-    It refuses nothing, because the disk may never fill, and a tmpfs can go to swap.
-    """
-    pools = (site.pools or PoolSite.equal(site.rank_count)) * site.engine_count
-    share = int((options.disk_capacity_bytes or 0) * sum(one.share for one in pools))
-    growth = growth_bytes(options.disk_path, share)
-    taken = options.bytes_of(pools)
-    if options.gets_huge_pages([taken], Path("/")):
-        taken = 0
-    if danger := danger_of_disk(taken, growth, limits.memory_limits()):
-        logger.warning("%s; %s", *danger)
+        # The most huge pages that an engine takes here, however its ranks share pools.
+        pages = max(huge_pages.whole_pages(pools.size_bytes // site.engine_count), ranks)
+        disk_bytes = int((self.disk_capacity_bytes or 0) * site.pool_share)
+        return attrs.evolve(
+            pools,
+            registrations=Registrations(copies, is_guess=site.kv_copies is None),
+            use_hugepages=self.use_hugepages,
+            to_huge_pages=SET_HUGE_PAGES,
+            huge_page_count=pages * site.engine_count,
+            disk_growth=partial(growth_bytes, self.disk_path, disk_bytes),
+        )
 
 
 _OpenTier: TypeAlias = Callable[[LocalManager, memoryview], Tier]
@@ -304,13 +278,14 @@ class MemoryBackend(Backend):
         if options.store_url and site.has_workers:
             StoreUrl.parse(options.store_url).check()
         disk.require_plausible(options.disk_capacity_bytes, site.rank_count)
-        options.check_host(site)
-        if options.use_hugepages is not False and site.has_workers:
-            _check_huge_pages(options, site)
+        options.share_bytes(site.rank_count)
         if options.disk_path and site.has_workers:
             for flaw in check_volume(options.disk_path).flaws:
                 logger.warning("%s", flaw)
-            _warn_of_disk_in_memory(options, site)
+
+    @classmethod
+    def footprint(cls, options: MemoryOptions, site: HostSite) -> Footprint:
+        return options.footprint(site)
 
     @classmethod
     def keeps_one_copy(cls, options: MemoryOptions) -> bool:

@@ -3,7 +3,6 @@
 
 import enum
 from collections.abc import Callable, Mapping, Sequence
-from fractions import Fraction
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -11,6 +10,8 @@ import attrs
 import numpy as np
 import numpy.typing as npt
 
+from umbp.machine.site import HostSite as HostSite
+from umbp.machine.site import PoolSite as PoolSite
 from umbp.prefix_use import PrefixUse
 
 Int64Array = npt.NDArray[np.int64]
@@ -278,29 +279,6 @@ class PoolStats:
 
 
 @attrs.frozen
-class PoolSite:
-    """Describes one of an engine's pools: the ranks that use it, its size and its host.
-
-    Attributes:
-        ranks: The ranks that use the pool. The first rank manages it.
-        share: The pool's part of the engine's capacity. With these shares, all pools have room for
-            equally many tokens, although pipeline stages may have different numbers of layers.
-        host: The index of the pool's host among the engine's hosts. Rank 0 is on host 0.
-    """
-
-    ranks: tuple[int, ...]
-    share: Fraction
-    host: int = 0
-
-    @classmethod
-    def equal(cls, rank_count: int, *, is_shared: bool = False) -> tuple["PoolSite", ...]:
-        """Returns equal pools for the ranks of one host, or one for all if it ``is_shared``."""
-        if is_shared:
-            return (cls(tuple(range(rank_count)), Fraction(1)),)
-        return tuple(cls((rank,), Fraction(1, rank_count)) for rank in range(rank_count))
-
-
-@attrs.frozen
 class WorkerSite:
     """Describes the worker that opens a ``WorkerPool``.
 
@@ -318,6 +296,7 @@ class WorkerSite:
         shards: See ``SchedulerSite``.
         stall_limit_ms: How long a copy inside the engine may run before the engine stops. None if
             the user has set ``timeout_ms``, which is then the limit.
+        has_chosen_size: Whether the pool's size is umbp's choice, and not the user's.
     """
 
     rank: int
@@ -332,6 +311,7 @@ class WorkerSite:
     pools: tuple[PoolSite, ...] = ()
     shards: Mapping[int, tuple[int, ...]] = attrs.field(factory=dict, hash=False)
     stall_limit_ms: int | None = None
+    has_chosen_size: bool = False
 
     @property
     def pool(self) -> PoolSite:
@@ -421,25 +401,3 @@ class SchedulerSite:
     @shards.default
     def _replicated_shards(self) -> Mapping[int, tuple[int, ...]]:
         return dict.fromkeys(self.replicated_groups, (0,))
-
-
-@attrs.frozen(kw_only=True)
-class HostSite:
-    """Describes an engine that is about to start, for ``Backend.check_host``.
-
-    Attributes:
-        has_workers: Whether the engine's workers will run on this host, and have opened no pool
-            yet. If False, the state of this host says nothing about what the workers will find, so
-            check only the values of options.
-        load_async: The connector's option. If False, a forward pass waits for each load.
-        engine_count: How many data-parallel engines start together on this host.
-        pools: This host's pools, if the engine spans several hosts. Empty: this host has all ranks.
-        kv_copies: How many ranks of an engine have the same KV, as with MLA. None if unknown.
-    """
-
-    rank_count: int
-    engine_count: int = 1
-    has_workers: bool = True
-    load_async: bool = True
-    pools: tuple[PoolSite, ...] = ()
-    kv_copies: int | None = None

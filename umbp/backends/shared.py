@@ -11,26 +11,28 @@ parts. No byte is protected by time alone:
 * If the server dies, its memory lasts until the last copy has ended. The next has new memory.
 """
 
+import contextlib
 import logging
 import time
 from collections.abc import Mapping
 from typing import Any, Final
 
-from umbp.backends.base import BACKEND_API, Backend, HostSite, WorkerSite
+from umbp.backends.base import BACKEND_API, Backend, Footprint, HostSite, WorkerSite
 from umbp.backends.cache.disk.survey import StoredKV
 from umbp.backends.history import History
-from umbp.backends.host import limits
-from umbp.backends.host.amd_driver import amd_driver
 from umbp.backends.host.pool import require_torch
 from umbp.backends.shared_epoch import SharedEpoch
-from umbp.backends.sharing.address import Address, default_servers
+from umbp.backends.sharing import checks
+from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.history import ServerHistory
 from umbp.backends.sharing.messages import Label
 from umbp.backends.sharing.options import SharedOptions
+from umbp.backends.sharing.place import Place
 from umbp.backends.sharing.pool import SharedPool
 from umbp.backends.sharing.probe import refuse_old_server
 from umbp.backends.sharing.server_disk import ServerDisk
 from umbp.backends.sharing.settings import PoolSettings
+from umbp.machine.finding import Finding
 from umbp.utils.shell import shell_word
 from umbp.utils.timeouts import wait_until_solved
 
@@ -65,36 +67,43 @@ class SharedPoolBackend(Backend):
             address.check_private()
         if options.address:  # Otherwise, the address follows from the model.
             refuse_old_server(address)
-        memory = limits.memory_limits()
-        driver = amd_driver(memory)
-        counted = driver.of_shared_pool(site)
         if own is not None:
-            if options.address:
-                running = [address] if address.listener() is not None else []
-            else:
-                running = default_servers()
             # A path that a running server has used is no mistake, even if its volume is gone.
-            disks = [found.disk_path for found in map(PoolSettings.read, running) if found]
-            for line in own.check_host(
-                may_run=bool(running), needs_disk=own.disk_path not in disks, counted=counted
-            ):
+            disks = [found.disk_path for found in checks.running_servers(options)]
+            for line in own.check_tiers(needs_disk=own.disk_path not in disks):
                 logger.warning("%s", line)
-            if memory and not running:
-                is_huge = own.gets_huge_pages()
-                for problem_and_advice in memory.dangers_of_placement(
-                    own.capacity_bytes, is_huge=is_huge
-                ):
-                    logger.warning("%s; %s", *problem_and_advice)
-        if (used := options.server_settings()) is None:
-            return
-        if danger := driver.danger(used.capacity_bytes, counted, options.size_setting):
-            logger.warning("%s; %s", *danger)
-        if own is None and options.use_hugepages is not False and used.use_hugepages is False:
-            logger.warning(
-                "option use_hugepages has no effect, because the server at %s has normal pages; "
-                "give `umbp serve shared` the flag --use-hugepages",
-                address,
-            )
+
+    @classmethod
+    def footprint(cls, options: SharedOptions, site: HostSite) -> Footprint:
+        return checks.footprint(options, site)
+
+    @classmethod
+    def check_server(cls, options: SharedOptions) -> Finding:
+        """See ``HasServer``."""
+        return checks.check_server(options)
+
+    @classmethod
+    def try_server(
+        cls, options: SharedOptions, size_bytes: int, stack: contextlib.ExitStack
+    ) -> SharedOptions:
+        """See ``HasServer``."""
+        return checks.try_server(options, size_bytes, stack)
+
+    @classmethod
+    def server_settings(
+        cls, options: SharedOptions, *, may_have_ended: bool
+    ) -> PoolSettings | None:
+        """See ``HasServerTiers``."""
+        if may_have_ended:
+            return options.server_settings()
+        return options.find_server() or options.own_settings()
+
+    @classmethod
+    def place_of(cls, options: SharedOptions, namespace: bytes) -> Place:
+        """See ``PlacesPools``."""
+        address = options.address_for(namespace)
+        own = None if options.address else options.own_settings()
+        return Place(address, own, is_new=options.starts_server and address.listener() is None)
 
     @classmethod
     def keeps_one_copy(cls, options: SharedOptions) -> bool:

@@ -26,6 +26,7 @@ from typing import Final
 
 from umbp.backends.base import (
     BACKEND_API,
+    Footprint,
     HostSite,
     JobResult,
     KVMemory,
@@ -38,7 +39,6 @@ from umbp.backends.base import (
     TransferOutcome,
     WorkerSite,
 )
-from umbp.backends.host import limits
 from umbp.backends.job_runner import JobLanes, StallPolicy, TransferKind
 from umbp.backends.mori.checksums import NAME_PREFIX, WrongObjects
 from umbp.backends.mori.client import MoriClient, server_config
@@ -50,6 +50,7 @@ from umbp.backends.mori.options import DEVICE_TYPES, MoriBackend, require_device
 from umbp.backends.mori.pool import RefreshingPool
 from umbp.backends.mori.probe import prove_server_transfers
 from umbp.backends.mori.refresh import LeaseBudget
+from umbp.backends.mori.server import checks
 from umbp.backends.mori.server.address import ServerAddress
 from umbp.backends.mori.server.client_ids import ClientId, release_dead_clients
 from umbp.backends.mori.server.facts import DEFAULT_CAPACITY_BYTES, ServerFacts
@@ -57,14 +58,15 @@ from umbp.backends.mori.server.link import MoriLink
 from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.backends.mori.server.process import (
     ServerSettings,
-    check_settings,
     ensure_started,
+    require_plausible,
     server_read_lease_ms,
     wait_until_listening,
 )
 from umbp.backends.mori.transfers import Transfers, move_job, open_checked_transfers
 from umbp.backends.shared_epoch import SharedEpoch
 from umbp.errors import BackendError, BackendUnavailable
+from umbp.machine.finding import Finding
 from umbp.options import format_size
 from umbp.utils.timeouts import bounded_call
 
@@ -213,7 +215,8 @@ class StandalonePool(RefreshingPool):
     def _connect(self, address: str) -> MoriClient:
         # A new server may have other settings.
         self._facts = facts = ServerFacts.read(self._address)
-        problem = self._options.size_problem(facts)
+        # Another engine may have been first, with a size that it has chosen.
+        problem = None if self._site.has_chosen_size else self._options.size_problem(facts)
         if problem and problem != self._size_problem and self._site.rank == 0:
             logger.warning("%s; %s", *problem)
         self._size_problem = problem
@@ -333,15 +336,26 @@ class StandaloneBackend(MoriBackend, SharedBackend):
         address = options.server_address()
         if options.auto_start and address.listener() is None:
             address.check_private()
-            check_settings(settings := _settings(options))
-            if memory := limits.memory_limits():
-                is_huge = settings.gets_huge_pages
-                for problem_and_advice in memory.dangers_of_placement(
-                    settings.capacity_bytes, is_huge=is_huge
-                ):
-                    logger.warning("%s; %s", *problem_and_advice)
+            if options.capacity_bytes is not None:
+                require_plausible(_settings(options))
         elif address.path.parent.exists():
             address.require_private()
+
+    @classmethod
+    def footprint(cls, options: StandaloneOptions, site: HostSite) -> Footprint:
+        return checks.footprint(options, site)
+
+    @classmethod
+    def check_server(cls, options: StandaloneOptions) -> Finding:
+        """See ``HasServer``."""
+        return checks.check_server(options)
+
+    @classmethod
+    def try_server(
+        cls, options: StandaloneOptions, size_bytes: int, stack: contextlib.ExitStack
+    ) -> StandaloneOptions:
+        """See ``HasServer``."""
+        return checks.try_server(options, size_bytes, stack)
 
     @classmethod
     def stages_kv(cls, options: StandaloneOptions) -> bool:
@@ -400,10 +414,9 @@ class StandaloneBackend(MoriBackend, SharedBackend):
 
 def _settings(options: StandaloneOptions) -> ServerSettings:
     """Returns the settings of the server that ``auto_start`` starts."""
-    assert options.capacity_bytes is not None
     return ServerSettings(
         address=options.server_address(),
-        capacity_bytes=options.capacity_bytes,
+        capacity_bytes=options.capacity_bytes or DEFAULT_CAPACITY_BYTES,
         read_lease_ms=options.read_lease_ms,
         log_level=options.log_level,
     )

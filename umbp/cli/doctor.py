@@ -66,12 +66,12 @@ def doctor(
     same environment variables. Exit status 0: no check failed; 1: at least one check failed.
     """
     from umbp.doctor.config_file import read_config_file
-    from umbp.doctor.finding import Level
     from umbp.doctor.gpu import examine_gpus
     from umbp.doctor.host import Host
     from umbp.doctor.plan import read_plan
     from umbp.doctor.report import print_findings, to_json
     from umbp.doctor.table import examine
+    from umbp.machine.finding import Level
 
     plan = read_plan(
         read_config_file(config),

@@ -49,6 +49,7 @@ from umbp.connector.start.config import (
 )
 from umbp.connector.start.hosts import host_of_worker
 from umbp.connector.start.integrated_gpu import check_integrated_gpu
+from umbp.connector.start.pool_size import with_chosen_size
 from umbp.connector.start.preflight import check_engine
 from umbp.connector.start.support import warn_of_random_hashes, why_steps_are_final
 from umbp.connector.vllm_compat.calls import wrap_calls
@@ -171,10 +172,14 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             config.check_host_of_worker(self._vllm_config.parallel_config)
             if config.backend.is_lasting(config.backend_options):
                 promise_fingerprints(self._vllm_config)  # Again, because umbp misses some loaders.
+        config = self._size_pool(config)
         if self.role is KVConnectorRole.WORKER:
             check_integrated_gpu(config, self._vllm_config, self._kv_cache_config)
         identity = identify_configuration(configured)
         return attrs.evolve(config, named_after=identity.keyspace), identity
+
+    def _size_pool(self, config: ConnectorConfig) -> ConnectorConfig:
+        return with_chosen_size(config, self._vllm_config, self._kv_cache_config)
 
     def _hear_workers(self) -> tuple[ConnectorConfig, Identity]:
         """Returns the scheduler's configuration, and the identity that the workers have found."""

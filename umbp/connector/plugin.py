@@ -113,7 +113,7 @@ def _check_arguments(engine_args: Any) -> None:
             log_with_vllm()
             logger.warning("%s", advice)
         return
-    from umbp.backends.host.rocm import is_rocm  # Only engines with umbp pay for this.
+    from umbp.machine.rocm import is_rocm  # Only engines with umbp pay for this.
 
     log_with_vllm()
     if (size := engine_args.kv_offloading_size) is not None:
@@ -196,7 +196,7 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
     if not is_one_of_several_servers(vllm_config.parallel_config):
         raw = transfer.kv_connector_extra_config or {}
         log_advice(Launch(private_pools=private_pools(vllm_config, raw, os.environ)))
-        warn_of_gpu_tables(config.backend_options, vllm_config)
+        warn_of_gpu_tables(config, vllm_config)
     log_advice(
         Launch(
             role=transfer.kv_role,

@@ -22,7 +22,6 @@ from umbp.backends.base import (
     WorkerSite,
 )
 from umbp.backends.history import HasHistory, History
-from umbp.backends.host.rocm import index_on_host
 from umbp.backends.lookup.client import SocketLookupClient
 from umbp.backends.lookup.pins import PinClient, Pinner
 from umbp.connector.advice import Launch, log_advice
@@ -58,6 +57,7 @@ from umbp.connector.worker.parts import WorkerParts
 from umbp.errors import ConfigError
 from umbp.fsm import Core, CoreLimits
 from umbp.keys import KeySpace
+from umbp.machine.rocm import index_on_host
 from umbp.retention.engine import PoolBlocks
 from umbp.trace.recorder import ObservedCore, TraceFile
 from umbp.trace.spans import SpanLog
@@ -375,6 +375,7 @@ def open_worker_parts(config: ConnectorConfig, keyspace: KeySpace, vllm_config: 
         pools=config.topology.pools,
         shards=config.topology.shards_by_group(),
         stall_limit_ms=config.stall_limit_ms,
+        has_chosen_size=config.chosen_size is not None,
     )
     pool: object = config.backend.open_worker(config.backend_options, site)
     if not isinstance(pool, WorkerPool):

@@ -13,7 +13,7 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.registry import find_backend
-from umbp.backends.sharing.options import SharedOptions
+from umbp.backends.sharing.place import PlacesPools
 from umbp.errors import ConfigError
 
 MODEL_TOKENS_MAX: Final = 8192
@@ -52,11 +52,10 @@ def connector_options(backend: str, given: Mapping[str, Any]) -> dict[str, Any]:
     if options.get("store_url"):
         # On a GPU, so small a model prefills faster than most stores read.
         options.setdefault("disk_restore", "always")
-    options_type = find_backend(backend).options_type
-    backend_options = attrs.fields_dict(options_type)
-    if "total_capacity_bytes" in backend_options and "capacity_bytes" not in options:
+    known = attrs.fields_dict(find_backend(backend).options_type)
+    if "total_capacity_bytes" in known and "capacity_bytes" not in options:
         options.setdefault("total_capacity_bytes", _CAPACITY_BYTES)
-    elif options_type is SharedOptions and "address" not in options:
+    elif issubclass(find_backend(backend), PlacesPools) and "address" not in options:
         options.setdefault("capacity_bytes", _CAPACITY_BYTES)
     return options
 

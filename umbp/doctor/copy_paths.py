@@ -9,37 +9,39 @@ import json
 import logging
 import os
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
 import attrs
 import torch
 
-from umbp.backends.base import Backend, TransferJob, TransferOutcome, WorkerPool, WorkerSite
+from umbp.backends.base import (
+    Backend,
+    Footprint,
+    HostSite,
+    TransferJob,
+    TransferOutcome,
+    WorkerPool,
+    WorkerSite,
+)
 from umbp.backends.copying.gather import Rows
 from umbp.backends.copying.torch_rows import TorchRows
-from umbp.backends.embedded import EmbeddedBackend
-from umbp.backends.host.options import PoolOptions
 from umbp.backends.layered import Cut, PinObjects
-from umbp.backends.mori.server.facts import DEFAULT_CAPACITY_BYTES
-from umbp.backends.mori.server.options import StandaloneOptions
-from umbp.backends.mori.server.process import ServerProcess, ServerSettings
-from umbp.backends.sharing.options import SharedOptions
+from umbp.backends.servers import HasServer
 from umbp.connector.start.config import read_options
-from umbp.doctor.finding import Finding, Level, fail, ok, warn
 from umbp.doctor.probe import RESULT_MARKER
 from umbp.doctor.random_kv import BLOCK_BYTES, RandomKV, WrongBytes
 from umbp.errors import BackendError
+from umbp.machine.finding import Finding, Level, fail, ok, warn
 from umbp.utils.text import one_line
 
 _BLOCKS: Final = {"cuda": 256, "cpu": 16}
 _ROUNDS: Final = 2
 """The rate is that of the last round. The first compiles kernels and touches memory."""
 _JOB_TIMEOUT_S: Final = 30.0
+_SITE: Final = HostSite(rank_count=1)
 
 _Rates = Iterator[tuple[str, float]]
 """Names of paths that gave the right bytes, with their rates in bytes a second."""
@@ -51,7 +53,7 @@ def examine(raw: Mapping[str, Any], device: torch.device) -> Iterator[Finding]:
     lower = "disk_", "store_url", "store_capacity_bytes"
     own = {name: value for name, value in raw.items() if not name.startswith(lower)}
     connector, backend, options = read_options(own)
-    kv = RandomKV(device, _block_count(options, device))
+    kv = RandomKV(device, _block_count(backend.footprint(options, _SITE), device))
     if device.type == "cuda":
         yield _judge(torch.cuda.get_device_name(device), _plain_copy(kv), compares=False)
         yield _judge("Triton", _with_triton(kv), "umbp uses torch instead, which is slower")
@@ -59,7 +61,7 @@ def examine(raw: Mapping[str, Any], device: torch.device) -> Iterator[Finding]:
         yield warn("PyTorch sees no GPU, so the check uses host memory")
     yield _judge("torch", _with_kernel(kv, TorchRows))
     yield _judge(connector.backend, _with_backend(kv, backend, options))
-    if issubclass(backend, EmbeddedBackend) and device.type == "cuda":
+    if backend.pool_in_worker and hasattr(options, "device_staging") and device.type == "cuda":
         other = attrs.evolve(options, device_staging=not backend.stages_kv(options))
         name = f"{connector.backend} with device_staging {json.dumps(other.device_staging)}"
         yield _judge(name, _with_backend(kv, backend, other), "keep option device_staging as it is")
@@ -118,7 +120,7 @@ def _with_backend(kv: RandomKV, backend: type[Backend], options: Any) -> _Rates:
     index, timeout_ms = kv.device.index, int(1000 * _JOB_TIMEOUT_S)
     site = WorkerSite(0, 1, kv.device.type, index, f"doctor-{os.getpid()}", timeout_ms, index)
     with contextlib.ExitStack() as stack:
-        pool = backend.open_worker(_with_small_pool(options, kv, stack), site)
+        pool = backend.open_worker(_with_small_pool(backend, options, kv, stack), site)
         stack.callback(pool.close, _JOB_TIMEOUT_S)
         pool.register(kv.memory)
         pin = pool.open_pins()
@@ -181,40 +183,23 @@ def _load_layers(pin: PinObjects, kv: RandomKV) -> float:
     return load.seconds()
 
 
-def _block_count(options: Any, device: torch.device) -> int:
+def _block_count(pools: Footprint, device: torch.device) -> int:
     """Returns how many blocks to copy. They take at most a quarter of a running server's pool."""
     count = _BLOCKS[device.type]
-    if isinstance(options, StandaloneOptions):
-        room_bytes = (options.pool_bytes() or DEFAULT_CAPACITY_BYTES) // 4
-        count = min(count, room_bytes // (2 * _ROUNDS * BLOCK_BYTES))
+    if pools.size_bytes and not pools.is_new:
+        count = min(count, pools.size_bytes // 4 // (2 * _ROUNDS * BLOCK_BYTES))
     return max(1, count)
 
 
-def _with_small_pool(options: Any, kv: RandomKV, stack: contextlib.ExitStack) -> Any:
+def _with_small_pool(
+    backend: type[Backend], options: Any, kv: RandomKV, stack: contextlib.ExitStack
+) -> Any:
     """Returns options that take little memory, and that leave no server behind."""
     size_bytes = 2 * _ROUNDS * kv.size_bytes
-    if isinstance(options, PoolOptions):
-        return attrs.evolve(options, capacity_bytes=size_bytes, total_capacity_bytes=None)
-    if isinstance(options, SharedOptions):
-        # A running server would keep the sizes of these blocks, and then refuse every model.
-        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="umbp-"))
-        return attrs.evolve(options, address=f"unix://{folder}/s.sock", capacity_bytes=size_bytes)
-    if not isinstance(options, StandaloneOptions):
-        return options
-    if options.auto_start and options.server_address().listener() is None:
-        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="umbp-"))
-        options = attrs.evolve(
-            options, address=f"unix://{folder}/s.grpc.sock", capacity_bytes=size_bytes
-        )
-        settings = ServerSettings(
-            address=options.server_address(),
-            capacity_bytes=size_bytes,
-            read_lease_ms=options.read_lease_ms,
-        )
-        stack.callback(ServerProcess(settings, Path(folder, "log")).stop)
-    # The check of the server says what is wrong with its size.
-    known_bytes = options.pool_bytes() or DEFAULT_CAPACITY_BYTES
-    return attrs.evolve(options, auto_start=False, capacity_bytes=known_bytes)
+    if issubclass(backend, HasServer):
+        return backend.try_server(options, size_bytes, stack)
+    resize = backend.footprint(options, _SITE).resize
+    return resize(size_bytes) if resize else options
 
 
 def _print(finding: Finding) -> None:

@@ -16,13 +16,12 @@ from umbp.backends.cache.disk.segments import new_pages
 from umbp.backends.cache.disk.store import SegmentStore
 from umbp.backends.cache.disk.tier import READERS
 from umbp.backends.cache.disk.volume import check_volume, unless_stalled
-from umbp.doctor.finding import Finding, Level, fail, ok, skip, warn
 from umbp.doctor.host import Host
-from umbp.doctor.memory import pool_bytes
 from umbp.doctor.model_sizes import model_sizes
 from umbp.doctor.paying_rate import SPEED_FLAG, PayingRate, paying_rate
 from umbp.doctor.plan import EnginePlan
 from umbp.errors import BackendError, ConfigError
+from umbp.machine.finding import Finding, Level, fail, ok, skip, warn
 from umbp.model_config import UnknownSize
 from umbp.options import format_size
 from umbp.utils.threads import DaemonExecutor
@@ -149,7 +148,7 @@ def _space_and_speed(
         fixes.append(
             f"free some space, or lower option disk_capacity_bytes, which is {format_size(wanted)}"
         )
-    pool = pool_bytes(plan)
+    pool = plan.footprint.engine_bytes
     if pool and wanted < pool:
         what += (
             f"; the disk is smaller than the pool, {format_size(pool)}, and has copies of its KV, "

@@ -1,45 +1,47 @@
 # SPDX-License-Identifier: Apache-2.0
 """Checks of what a GPU's driver allows a pool, and takes for it. They use the engine's rules."""
 
-from umbp.backends.host.amd_driver import AmdDriver, amd_driver
-from umbp.backends.host.limits import memory_limits
-from umbp.connector.start.host_pools import PoolOnHost, pool_on_host
-from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS
-from umbp.connector.vllm_compat.gpu_memory import default_utilization
-from umbp.doctor import shared_pool
-from umbp.doctor.finding import Finding, Level, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
+from umbp.doctor.pools import has_rocm, machine_of, pools_of, utilization_of
+from umbp.machine import gpu_checks
+from umbp.machine.finding import Finding, Level, ok, skip, warn
+from umbp.machine.footprint import Footprint
 from umbp.options import format_size
-
-
-def has_rocm(host: Host) -> bool:
-    return bool(host.probe("torch").values.get("hip"))
-
-
-def driver_of(host: Host) -> AmdDriver:
-    return amd_driver(memory_limits(host.root), host.root, is_rocm=has_rocm(host))
-
-
-def pool_of(plan: EnginePlan, driver: AmdDriver) -> PoolOnHost:
-    return pool_on_host(plan.works.backend_options, plan.site, driver)
 
 
 def page_locking(host: Host, plan: EnginePlan) -> Finding:
     """Checks that the driver accepts the pool, and that its page tables fit on the GPUs."""
-    usual = shared_pool.page_locking(host, plan)
-    if not has_rocm(host) and host.probe("torch").values.get("cuda"):
-        return _on_nvidia(host, plan, usual)
-    if not has_rocm(host) or not (pool := pool_of(plan, driver := driver_of(host))).is_file:
+    pools, machine = pools_of(host, plan), machine_of(host, plan)
+    usual = _pinned_share(host, plan, pools)
+    if not machine.is_rocm and host.probe("torch").values.get("cuda"):
+        return _on_nvidia(host, plan, pools, usual)
+    if not (machine.is_rocm and pools.is_file and pools.size_bytes):
         return usual
-    name, given = plan.size_setting
-    dangers = driver.danger(pool.size_bytes, pool.counted, name, given), pool.danger_of_amd_tables()
-    if found := [one for one in dangers if one]:
-        return warn("; ".join(one[0] for one in found), "; also, ".join(one[1] for one in found))
-    tables = f"page tables take up to {format_size(pool.gpu_table_bytes)} on each GPU"
-    if plan.is_shared:
+    checks = gpu_checks.check_driver_limit, gpu_checks.check_amd_tables
+    if found := [one for check in checks for one in check(pools, machine)]:
+        return warn(
+            "; ".join(one.what for one in found), "; also, ".join(one.advice for one in found)
+        )
+    table_bytes = gpu_checks.amd_table_bytes(pools, machine.driver, pools.size_bytes)
+    tables = f"page tables take up to {format_size(table_bytes)} on each GPU"
+    if pools.is_mapped:
         return warn(f"{usual.what}; {tables}", usual.advice)
-    return ok(f"up to {pool.counted.processes} ranks pin each pool; {tables}")
+    return ok(f"up to {pools.registrations.processes} ranks pin each pool; {tables}")
+
+
+def _pinned_share(host: Host, plan: EnginePlan, pools: Footprint) -> Finding:
+    """Says how much of a server's pool each rank registers with its GPU's driver."""
+    if not pools.is_mapped:
+        return skip("only backend shared has a pool that several engines pin")
+    what = "on a GPU, each rank of each engine pins the whole pool"
+    if plan.rank_count > 1:
+        what += " if all ranks hold the same KV, as with MLA, and otherwise its own share of it"
+    what += "; no host with several GPUs has tried that, and it has failed for others on ROCm"
+    torch = host.probe("torch").values
+    if torch.get("hip") or torch.get("devices", 0) > 1:
+        return warn(what, 'if the start fails, lower capacity_bytes, or use backend "memory"')
+    return ok(what)
 
 
 def numa_balancing(host: Host, _plan: EnginePlan) -> Finding:
@@ -54,14 +56,12 @@ def numa_balancing(host: Host, _plan: EnginePlan) -> Finding:
     )
 
 
-def _on_nvidia(host: Host, plan: EnginePlan, usual: Finding) -> Finding:
-    _, version = host.version_of(*VLLM_DISTRIBUTIONS) or ("", "")
-    danger = pool_of(plan, AmdDriver()).danger_of_nvidia_tables(
-        plan.utilization or default_utilization(version, plan.file.flags),
+def _on_nvidia(host: Host, plan: EnginePlan, pools: Footprint, usual: Finding) -> Finding:
+    dangers = gpu_checks.check_nvidia_tables(
+        pools,
+        utilization_of(host, plan),
         lambda: host.probe("torch").values.get("gpu_bytes"),
     )
-    if danger is None:
-        return usual
-    if usual.level is Level.WARN:
-        return warn(f"{danger.what}; {usual.what}", f"{danger.fix}; {usual.advice}")
-    return warn(*danger)
+    if (danger := next(dangers, None)) and usual.level is Level.WARN:
+        return warn(f"{danger.what}; {usual.what}", f"{danger.advice}; {usual.advice}")
+    return danger or usual

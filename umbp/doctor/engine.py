@@ -13,10 +13,10 @@ from umbp.connector.start.config import ConnectorOptions
 from umbp.connector.start.preflight import check_engine
 from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS, release_of
 from umbp.doctor.config_file import shown
-from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EXTRA, SEVERAL, EnginePlan
 from umbp.errors import UmbpError
+from umbp.machine.finding import Finding, fail, ok, skip, warn
 from umbp.options import option_rows
 from umbp.utils.text import one_line
 from umbp.utils.values import parse_bool

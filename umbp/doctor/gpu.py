@@ -7,10 +7,10 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from umbp.doctor.finding import Finding, Level, fail, skip
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
 from umbp.doctor.probe import RESULT_MARKER
+from umbp.machine.finding import Finding, Level, fail, skip
 
 COMMAND: Final = (sys.executable, "-m", "umbp.doctor.copy_paths")
 _TIMEOUT_S: Final = 300.0

@@ -15,10 +15,10 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.backends.host import numa_policy
-from umbp.backends.host.limits import is_in_memory, memory_limits
 from umbp.backends.mori.master.address import MasterAddress, Presence
 from umbp.doctor.probe import RESULT_MARKER
+from umbp.machine import numa_policy
+from umbp.machine.limits import is_in_memory, memory_limits
 from umbp.utils.text import one_line
 
 _PROBE_TIMEOUT_S: Final = 300.0

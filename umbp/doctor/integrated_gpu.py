@@ -3,12 +3,12 @@
 
 from typing import Final
 
-from umbp.backends.host.limits import NO_ROOM, memory_limits
-from umbp.connector.start.host_pools import new_pool_bytes
 from umbp.connector.start.integrated_gpu import USE_DISK
-from umbp.doctor.finding import Finding, Level, fail, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
+from umbp.doctor.pools import has_integrated_gpu
+from umbp.machine.finding import Finding, Level, fail, warn
+from umbp.machine.limits import NO_ROOM, memory_limits
 from umbp.options import format_size
 
 _HEADROOM_PERCENT: Final = 10
@@ -18,12 +18,11 @@ _HEADROOM_PERCENT: Final = 10
 def beside_gpu(host: Host, plan: EnginePlan, found: Finding) -> Finding:
     """Takes the finding that leaves the GPU out."""
     limits, options = memory_limits(host.root), plan.works.backend_options
-    # PyTorch knows more kinds of GPU, but a container may have no GPU to ask.
-    if not limits or not host.probe("torch").values.get("is_integrated", limits.has_integrated_gpu):
+    if not limits or not has_integrated_gpu(host):
         return found
     if found.level is Level.FAIL:
         return fail(f"{found.what}; {NO_ROOM}", found.advice)
-    pool_bytes, given = new_pool_bytes(options, plan.site, host.root), plan.utilization
+    pool_bytes, given = plan.footprint.new_bytes(host.root), plan.utilization
     left, engines = limits.host_available_bytes - pool_bytes, max(plan.local_engines, 1)
     percent = (left * 100 // limits.host_bytes - _HEADROOM_PERCENT) // engines
     level, what, advice = warn, [found.what, NO_ROOM], [found.advice]

@@ -10,13 +10,13 @@ from umbp.connector.foreign.lmcache import leftover_variables
 from umbp.connector.start.config import options_beside_connectors
 from umbp.connector.start.private_pools import private_pools
 from umbp.doctor.config_file import TRANSFER_FLAG
-from umbp.doctor.drivers import driver_of
 from umbp.doctor.engine import engine_config
-from umbp.doctor.finding import Finding, fail, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EXTRA, SEVERAL, EnginePlan, connectors_in
+from umbp.doctor.pools import machine_of
 from umbp.doctor.probe import SCHEDULER
 from umbp.errors import UmbpError
+from umbp.machine.finding import Finding, fail, skip, warn
 
 _WITHOUT_UMBP: Final = "offloading flag"
 """After this warning, the engine restores nothing, so the doctor fails."""
@@ -87,7 +87,11 @@ def _private_pools(host: Host, plan: EnginePlan) -> PrivatePools | None:
         return None
     try:
         return private_pools(
-            engine_config(host, plan), plan.raw, host.environment, driver_of(host), plan.kv_copies
+            engine_config(host, plan),
+            plan.raw,
+            host.environment,
+            machine_of(host, plan).driver,
+            plan.kv_copies,
         )
     except UmbpError:
         return None  # The check of the start reports it.

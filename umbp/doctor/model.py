@@ -6,11 +6,11 @@ from typing import Any, Final
 
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS, release_of
-from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
-from umbp.doctor.memory import pool_bytes
 from umbp.doctor.model_sizes import UnsupportedModel, model_sizes
 from umbp.doctor.plan import EnginePlan
+from umbp.doctor.pools import pools_of
+from umbp.machine.finding import Finding, fail, ok, skip, warn
 from umbp.model_config import (
     UnknownSize,
     config_path,
@@ -52,17 +52,18 @@ def _size(host: Host, plan: EnginePlan, text: Mapping[str, Any]) -> Finding:
             return ok(f"supported; how many tokens fit depends on the size of its state ({error})")
         advice = "read in the engine's log how many tokens the pool holds"
         return warn(f"config.json does not say how large its KV is: {error}", advice)
-    return _room(pool_bytes(plan) if plan.checked else None, sizes, "; ".join(warnings))
+    pool = pools_of(host, plan).engine_bytes if plan.checked else 0
+    return _room(pool, sizes, "; ".join(warnings), is_most=bool(pool) and plan.footprint.needs_size)
 
 
-def _room(pool: int | None, sizes: PoolSizes, warning: str) -> Finding:
+def _room(pool: int, sizes: PoolSizes, warning: str, *, is_most: bool) -> Finding:
     what = f"supported, with {sizes}"
-    if pool is not None:
+    if pool:
         block_bytes = sizes.prompt_bytes(sizes.block_tokens)
         if pool < block_bytes:
             needed = f"a block of {sizes.block_tokens} tokens needs {format_size(block_bytes)}"
             return fail(f"{needed}, and the pool has {format_size(pool)}", "raise the capacity")
-        what += f": the pool holds {sizes.room(pool)}"
+        what += f": the pool holds {'up to ' * is_most}{sizes.room(pool)}"
     return warn(what, warning) if warning else ok(what)
 
 

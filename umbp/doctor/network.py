@@ -5,26 +5,14 @@ from typing import Final
 
 from umbp.backends.lookup.sockets import socket_path
 from umbp.backends.mori.master.address import PORT_MAX, Presence
-from umbp.backends.mori.master.options import DistributedOptions
-from umbp.backends.mori.pages import SERVER_ROOM
-from umbp.backends.mori.server.address import how_to_start
-from umbp.backends.mori.server.facts import (
-    CAPACITY_VARIABLE,
-    LOW_WATERMARK_VARIABLE,
-    ServerFacts,
-    server_variables,
-)
-from umbp.backends.mori.server.options import StandaloneOptions
-from umbp.backends.sharing.options import SharedOptions
+from umbp.backends.servers import HasMaster, HasServer
 from umbp.connector.start.config import ENGINE_DIGITS
-from umbp.doctor import shared_pool
-from umbp.doctor.finding import Finding, Level, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
 from umbp.doctor.probe import RDMA
-from umbp.errors import BackendUnavailable, ConfigError
+from umbp.errors import ConfigError
 from umbp.keys import NAMESPACE_BYTES
-from umbp.options import format_size
+from umbp.machine.finding import Finding, Level, fail, ok, skip, warn
 from umbp.utils.private_files import check_private_directory
 from umbp.utils.shell import shell_word
 
@@ -91,10 +79,10 @@ def _ports(host: Host, plan: EnginePlan, name: str) -> Finding:
 
 def master(host: Host, plan: EnginePlan) -> Finding:
     """Checks that the master of a distributed pool answers."""
-    options = plan.works.backend_options
-    if not isinstance(options, DistributedOptions):
+    backend = plan.works.backend
+    if not issubclass(backend, HasMaster):
         return skip("only backend distributed has one")
-    address = options.master()
+    address = backend.master_of(plan.works.backend_options)
     match host.presence(address):
         case Presence.ANSWERS:
             return ok(f"{address} answers")
@@ -109,42 +97,10 @@ def master(host: Host, plan: EnginePlan) -> Finding:
 
 def server(_: Host, plan: EnginePlan) -> Finding:
     """Checks that the server of a host's pool listens, or that the engine may start it."""
-    options = plan.works.backend_options
-    if isinstance(options, SharedOptions):
-        return shared_pool.server(options)
-    if not isinstance(options, StandaloneOptions):
+    backend = plan.works.backend
+    if not issubclass(backend, HasServer):
         return skip("only backends shared and standalone have one")
-    address = options.server_address()
-    try:
-        address.require_private()
-    except BackendUnavailable:
-        listener = None
-    except ConfigError as error:
-        return fail(str(error))
-    else:
-        listener = address.listener()
-    if listener is not None:
-        return _running_server(options, f"process {listener}" if listener else "a process")
-    if options.auto_start:
-        return ok(f"none at {address}: the engine starts one")
-    return fail(f"no server listens at {address}", how_to_start(address))
-
-
-def _running_server(options: StandaloneOptions, who: str) -> Finding:
-    address = options.server_address()
-    if problem := options.size_problem(ServerFacts.read(address)):
-        return warn(*problem)
-    size_bytes = options.pool_bytes()
-    what = f"{who} listens at {address}, with a pool of {format_size(size_bytes)}"
-    variables = server_variables(address) or {}
-    if CAPACITY_VARIABLE in variables and LOW_WATERMARK_VARIABLE not in variables:
-        high, low = SERVER_ROOM.watermarks(size_bytes)
-        return warn(
-            f"{what}, of which MORI's default watermarks leave up to 30 % empty",
-            f"start it with UMBP_DRAM_HIGH_WM={high} {LOW_WATERMARK_VARIABLE}={low}, or with "
-            "`umbp serve standalone`",
-        )
-    return ok(what)
+    return backend.check_server(plan.works.backend_options)
 
 
 def lookup_sockets(host: Host, plan: EnginePlan) -> Finding:

@@ -7,9 +7,9 @@ from typing import Final
 
 import attrs
 
-from umbp.doctor.finding import Finding, Level, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
+from umbp.machine.finding import Finding, Level, skip, warn
 
 _PATH_OPTION: Final = re.compile(r"\w+_(path|dir)|address")
 _VARIABLE: Final = re.compile(r"\$(?:([A-Za-z_]\w*)|\{([^}]+)\}|\(([^)]+)\))")

@@ -10,10 +10,9 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.backends.base import Backend, HostSite, PoolSite
-from umbp.backends.host.options import DEFAULT_TOTAL_CAPACITY_BYTES, PoolOptions
+from umbp.backends.base import Backend, Footprint, HostSite, PoolSite
 from umbp.backends.lookup.sockets import private_directory_of
-from umbp.backends.sharing.options import SharedOptions
+from umbp.backends.servers import pool_settings
 from umbp.connector.foreign.lmcache import steps_from_lmcache
 from umbp.connector.foreign.translation import Translation
 from umbp.connector.kv.pool_sizes import PoolSizes
@@ -118,14 +117,9 @@ class EnginePlan:
         return None
 
     @property
-    def size_setting(self) -> tuple[str, int | None]:
-        """The name of what sizes the pool, and its value, unless the pool is a server's."""
-        options = self.works.backend_options
-        if not isinstance(options, PoolOptions):
-            return getattr(options, "size_setting", "capacity_bytes"), None
-        if options.capacity_bytes:
-            return "capacity_bytes", options.capacity_bytes
-        return "total_capacity_bytes", options.total_capacity_bytes or DEFAULT_TOTAL_CAPACITY_BYTES
+    def footprint(self) -> Footprint:
+        """What the options say that the pools take from this host."""
+        return self.works.backend.footprint(self.works.backend_options, self.site)
 
     @property
     def backend_name(self) -> str:
@@ -155,10 +149,7 @@ class EnginePlan:
     @property
     def pool_settings(self) -> Any:
         """The backend's options, or the settings of the server that backend shared would use."""
-        options = self.works.backend_options
-        if isinstance(options, SharedOptions):
-            return options.find_server() or options.own_settings()
-        return options
+        return pool_settings(self.works.backend, self.works.backend_options, may_have_ended=False)
 
     @property
     def has_kv_events(self) -> bool:

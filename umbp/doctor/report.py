@@ -12,7 +12,7 @@ from typing import Any, Final
 import attrs
 import typer
 
-from umbp.doctor.finding import Finding, Level
+from umbp.machine.finding import Finding, Level
 from umbp.utils.console import say
 from umbp.utils.text import as_text
 

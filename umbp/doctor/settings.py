@@ -7,9 +7,9 @@ from typing import Final
 from umbp.connector.advice import HASH_SEED, has_random_hashes
 from umbp.connector.start.config import kv_cache_access
 from umbp.connector.vllm_compat.listed import CONNECTOR, NOT_OURS
-from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EXTRA, EnginePlan
+from umbp.machine.finding import Finding, fail, ok, skip, warn
 
 _ALLOCATORS: Final = ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF", "PYTORCH_ALLOC_CONF")
 _EXPANDABLE: Final = "expandable_segments:True"
@@ -116,7 +116,7 @@ def allocator(host: Host, plan: EnginePlan) -> Finding:
     if not names:
         return ok("expandable_segments is off")
     what, remove = f"{names[0]} has {_EXPANDABLE}", f"remove {_EXPANDABLE} from {names[0]}"
-    if plan.backend_name == "standalone":
+    if plan.checked is not None and plan.footprint.exports_gpu_memory:
         return fail(f"{what}: HIP cannot share such memory with the server", remove)
     if any(plan.file.is_on(f"enable-{one}", False) for one in ("cumem-allocator", "sleep-mode")):
         return ok(f"{what}, but vLLM allocates KV memory without it")

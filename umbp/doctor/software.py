@@ -3,13 +3,13 @@
 
 from typing import Final
 
-from umbp.backends.host.pci import gpus_on_bus
 from umbp.connector import vllm_compat
 from umbp.connector.vllm_compat.release import INSTALL, allows_any_release
-from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
 from umbp.doctor.probe import BACKEND
+from umbp.machine.finding import Finding, fail, ok, skip, warn
+from umbp.machine.pci import gpus_on_bus
 
 PYTHON_FIRST: Final = (3, 10)
 PYTHON_LAST: Final = (3, 14)

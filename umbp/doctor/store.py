@@ -16,16 +16,15 @@ from umbp.backends.cache.store.folder import Folder
 from umbp.backends.cache.store.objects import FORMAT, Objects
 from umbp.backends.cache.store.packs import FOLDER, Pack
 from umbp.backends.cache.store.url import StoreUrl
-from umbp.backends.host.limits import is_in_memory
 from umbp.doctor import store_trial
 from umbp.doctor.disk import known_paying_rate
-from umbp.doctor.finding import Finding, Level, fail, ok, skip, warn
 from umbp.doctor.host import Host
-from umbp.doctor.memory import pool_bytes
 from umbp.doctor.paying_rate import SPEED_FLAG, PayingRate
 from umbp.doctor.plan import EnginePlan
 from umbp.doctor.store_trial import Measured, Trial, TrialFailed
 from umbp.errors import ConfigError
+from umbp.machine.finding import Finding, Level, fail, ok, skip, warn
+from umbp.machine.limits import is_in_memory
 from umbp.options import format_size
 from umbp.utils.console import progress_line
 
@@ -74,7 +73,7 @@ def _findings(
             doubts += trial.step("list", lambda: list(_doubts_about_room(objects, capacity)))
     else:
         measured = trial.measure(capacity)
-    if (pool := pool_bytes(plan)) and capacity < pool:
+    if (pool := plan.footprint.engine_bytes) and capacity < pool:
         doubts.append(
             warn(
                 f"it is smaller than this host's pool, {format_size(pool)}, so it soon loses KV",

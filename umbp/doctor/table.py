@@ -19,9 +19,9 @@ from umbp.doctor import (
     software,
     store,
 )
-from umbp.doctor.finding import Finding, Level, skip
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
+from umbp.machine.finding import Finding, Level, skip
 
 
 @attrs.frozen

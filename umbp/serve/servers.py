@@ -86,11 +86,11 @@ def serve_standalone(settings: "ServerSettings", log_file: str, startup_timeout_
 
 
 def _run_server(settings: "ServerSettings", log_path: Path | None, startup_timeout_ms: int) -> int:
-    from umbp.backends.host import limits
     from umbp.backends.mori.library import load_mori
     from umbp.backends.mori.server import process
     from umbp.backends.mori.server.client_ids import release_dead_clients
     from umbp.backends.mori.server.facts import ServerFacts
+    from umbp.machine import limits
 
     def await_ready(server: "ChildProcess") -> None:
         give_up_s = time.monotonic() + startup_timeout_ms / 1000
@@ -160,8 +160,8 @@ def _require_possible(
 
     ``is_mapped``: engines register the pool with the driver of their GPUs.
     """
-    from umbp.backends.host import limits
-    from umbp.backends.host.amd_driver import Registrations, amd_driver
+    from umbp.machine import limits
+    from umbp.machine.amd_driver import Registrations, amd_driver
 
     if memory := limits.memory_limits():
         driver = amd_driver(memory)

@@ -6,13 +6,13 @@ from typing import NamedTuple
 
 import attrs
 
-from umbp.backends.host import limits
-from umbp.backends.host.amd_driver import Registrations, amd_driver
-from umbp.backends.host.options import PoolOptions
-from umbp.backends.sharing.options import SharedOptions
+from umbp.backends.servers import pool_settings
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.doctor.plan import EnginePlan
 from umbp.errors import ConfigError
+from umbp.machine import limits
+from umbp.machine.amd_driver import Registrations, amd_driver
+from umbp.machine.pool_size import CACHE_TIMES
 from umbp.options import format_size
 from umbp.sizing.fleet import Eviction
 from umbp.sizing.forecast import DISTRIBUTED, SHARED, Deployment
@@ -104,7 +104,7 @@ def _server_engines(plan: EnginePlan) -> int:
 def pool_option(plan: EnginePlan, name: str) -> int:
     """Returns a size or a rate, or 0. An engine that only joins a server has the server's."""
     options = plan.works.backend_options
-    server = options.server_settings() if isinstance(options, SharedOptions) else None
+    server = pool_settings(plan.works.backend, options)
     if (value := getattr(server or options, name, None) or 0) > sys.maxsize:
         raise ConfigError(f"option {name} is more than {format_size(sys.maxsize)}; correct it")
     return value
@@ -112,8 +112,7 @@ def pool_option(plan: EnginePlan, name: str) -> int:
 
 def joins_server(plan: EnginePlan) -> bool:
     """Returns whether ``umbp serve shared`` has the disk, and not the engine's options."""
-    options = plan.works.backend_options
-    return isinstance(options, SharedOptions) and not options.starts_server
+    return not getattr(plan.works.backend_options, "starts_server", True)
 
 
 def warn_of_hosts(plan: EnginePlan, log: Log, engines: int) -> None:
@@ -156,26 +155,25 @@ def driver_limit(plan: EnginePlan, engines: int) -> DriverLimit:
         size_bytes = driver.capped(limit, counted) // pool_count
         return None if counted.processes == 1 else size_bytes >> 30 << 30 or size_bytes
 
-    options, site = plan.works.backend_options, plan.site
+    pools, site = plan.footprint, plan.site
     # The result counts one shared pool for all engines, so they are on one host.
     shared = most(driver.of_shared_pool(attrs.evolve(site, engine_count=engines)))
-    if isinstance(options, PoolOptions):
-        own = most(options.registrations(site), site.engine_count)
-        return DriverLimit(own and own * plan.hosts, shared)
-    return DriverLimit(shared if isinstance(options, SharedOptions) else None, shared)
+    if pools.is_mapped:
+        return DriverLimit(shared, shared)
+    own = most(pools.registrations, site.engine_count)
+    return DriverLimit(own and own * plan.hosts, shared)
 
 
 def read_deployment(
     plan: EnginePlan, kv: PoolSizes, gpu_tokens: int, count: EngineCount
 ) -> Deployment:
-    options = plan.works.backend_options
-    pool_bytes = plan.option("capacity_bytes") or 0
-    lower_tier = plan.option("disk_path") or plan.option("store_url")
-    if isinstance(options, PoolOptions):
-        is_set = pool_bytes or options.total_capacity_bytes or lower_tier
-        pool_bytes = options.share_bytes(plan.rank_count) * plan.rank_count if is_set else 0
-    elif isinstance(options, SharedOptions) and (options.address or lower_tier):
-        pool_bytes = pool_option(plan, "capacity_bytes")
+    pools = plan.footprint
+    pool_option(plan, "capacity_bytes")
+    pool_bytes = pools.engine_bytes
+    if pools.needs_size and (plan.option("disk_path") or plan.option("store_url")):
+        # The tier needs a pool above it. This is what an engine takes if its host has the room.
+        caches = plan.site.engine_count if pools.in_server else 1
+        pool_bytes = int(CACHE_TIMES * caches * gpu_tokens * kv.gpu_scale * kv.token_bytes)
     sharing = SHARED if plan.is_shared else ""
     if plan.backend_name == DISTRIBUTED:
         # Without RDMA, each engine restores only its own KV.

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from umbp.backends.host.limits import memory_limits
+from umbp.machine.limits import memory_limits
 from umbp.options import format_size
 from umbp.sizing.log import BadLog, LogEntry
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 
-from umbp.backends.host.amd_driver import LIFT_LIMIT
 from umbp.doctor.paying_rate import PayingRate
+from umbp.machine.amd_driver import LIFT_LIMIT
 from umbp.options import format_size
 from umbp.sizing.checks import check_hits
 from umbp.sizing.deployment import DriverLimit

@@ -29,7 +29,6 @@ def test_it_is_a_backend_whose_pool_is_elsewhere() -> None:
     ("raw", "words"),
     [
         ({"total_capacity_bytes": 1}, "no option 'total_capacity_bytes'; did you mean"),
-        ({"auto_start": True}, "auto_start is true and needs option capacity_bytes"),
         ({"address": "tcp://host:1"}, "option address is unusable, expected unix:///"),
         ({"prefault": True}, "no option 'prefault'"),
         ({"high_watermark": 0.5}, "no option 'high_watermark'"),

@@ -22,11 +22,11 @@ from waiting import until
 from umbp.backends.base import HostSite, Prefix, PrefixUse
 from umbp.backends.shared import SharedPoolBackend
 from umbp.backends.sharing import probe
+from umbp.backends.sharing.checks import check_server
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.cli.main import main
-from umbp.doctor import shared_pool
-from umbp.doctor.finding import Level
 from umbp.errors import BackendError, ConfigError
+from umbp.machine.finding import Level
 
 pytestmark = pytest.mark.slow
 
@@ -152,11 +152,11 @@ def test_a_new_engine_finds_out_that_the_disk_of_an_old_server_lacks_its_reset(h
 def test_the_doctor_judges_an_old_server(host, old, monkeypatch):
     server, options = host.serve(release=old), host.options(None)
     host.rank(options, rank=0, rank_count=2)
-    assert shared_pool.server(options).level is Level.OK
+    assert check_server(options).level is Level.OK
     monkeypatch.setattr(probe, "ANSWER_S", 0.5)
     for process in (server, psutil.Process(server.pid).children()[1]):
         with stopped(process.pid):
-            assert shared_pool.server(options).level is Level.FAIL
+            assert check_server(options).level is Level.FAIL
 
 
 def test_an_old_server_keeps_the_waiting_prompt_that_a_new_engine_renews(host, old):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import attrs
 import pytest
-from doctor_findings import found
+from doctor_findings import assert_found, found
 from fake_host import healthy_host
 
 from umbp.backends.memory import MemoryBackend, MemoryOptions
@@ -305,9 +305,8 @@ def test_the_doctor_does_not_advise_lru(host):
     assert f"write the options as {json.dumps(TOTAL)}; delete option eviction_policy" in text
 
 
-def test_the_doctor_asks_for_a_size_only_if_it_has_a_configuration(host):
-    level, text = found("options", host, {"kv_connector": "UMBPConnector"})
-    assert (level, "4 GiB" in text, "write the options" in text) == ("warn", True, False)
+def test_the_doctor_asks_for_no_size(host):
+    assert_found(found("options", host, {"kv_connector": "UMBPConnector"}), "ok", "defaults")
     assert found("options", host, {})[0] == "ok"
 
 

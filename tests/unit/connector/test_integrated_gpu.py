@@ -21,7 +21,7 @@ from lab.cache_groups import Layer, cache_config
 from lab.releases import vllm_is_before
 from lab.sim.models import vllm_configs
 from lab.sim.options import EngineOptions
-from umbp.backends.host.limits import NO_ROOM, memory_limits
+from umbp.backends.sharing.settings import PoolSettings
 from umbp.cli.main import main
 from umbp.connector.connector import UMBPConnector
 from umbp.connector.vllm_compat import gpu_memory
@@ -30,6 +30,7 @@ from umbp.doctor.config_file import ConfigFile
 from umbp.doctor.host import Probed
 from umbp.doctor.plan import read_plan
 from umbp.errors import ConfigError
+from umbp.machine.limits import NO_ROOM, memory_limits
 
 SHARED = {"backend": "shared"}
 
@@ -120,7 +121,8 @@ def test_the_cache_does_not_count_against_a_container_s_limit(host, start):
 
 def test_memory_that_is_taken_already_does_not_count_again(start, monkeypatch, caplog):
     start(pool(32, use_hugepages=True))
-    monkeypatch.setattr("umbp.backends.sharing.options.has_default_server", lambda: True)
+    running = [PoolSettings(capacity_bytes=32 * GIB)]
+    monkeypatch.setattr("umbp.backends.sharing.checks.running_servers", lambda _: running)
     start(pool(32, **SHARED))
     assert caplog.text.count(NO_ROOM) == len(caplog.records) == 2
 

@@ -152,8 +152,8 @@ def test_the_engine_warns_if_umbp_will_restore_nothing(
 @pytest.mark.parametrize(
     ("extra", "advice"),
     [
-        ({}, ["set option total_capacity_bytes"]),
-        ({"lazy_offload": True}, ["set option total_capacity_bytes"]),
+        ({}, []),
+        ({"lazy_offload": True}, []),
         (
             {"cpu_bytes_to_use": 1 << 30, "eviction_policy": "lru"},
             ["delete option eviction_policy"],

@@ -10,13 +10,13 @@ from hypothesis import strategies as st
 
 from umbp.backends.base import PoolSite, TransferPart, WorkerSite
 from umbp.backends.embedded import EmbeddedBackend
-from umbp.backends.host.limits import MemoryLimits
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.backends.standalone import StandaloneBackend
 from umbp.connector.kv.topology import GroupKV, RankKV, Topology
 from umbp.connector.start.config import ConnectorConfig, ConnectorOptions
 from umbp.errors import ConfigError
 from umbp.keys import KeySpace
+from umbp.machine.limits import MemoryLimits
 
 OPTIONS = MemoryOptions(dedup_tp_replicated_kv=True, total_capacity_bytes=8 << 30)
 KEYS = KeySpace(bytes(16))
@@ -129,7 +129,8 @@ def test_an_engine_that_could_never_hit_is_refused():
 
 def test_stages_divide_the_capacity_by_bytes_and_each_host_checks_its_part(monkeypatch, tmp_path):
     limits = MemoryLimits(total_bytes=7 << 30, available_bytes=4 << 30)
-    monkeypatch.setattr("umbp.backends.host.options.memory_limits", lambda: limits)
+    for module in ("backends.host.options", "machine.limits"):
+        monkeypatch.setattr(f"umbp.{module}.memory_limits", lambda: limits)
     topology = topology_of([{0: group(layers=1)}, {0: group(layers=3)}], 2, host_ranks=2)
     assert topology.pools[2] == PoolSite((2,), Fraction(3, 8), host=1)
     sites = [WorkerSite(rank, 4, "cpu", None, "", 1, pools=topology.pools) for rank in range(4)]
@@ -138,5 +139,5 @@ def test_stages_divide_the_capacity_by_bytes_and_each_host_checks_its_part(monke
         ConnectorOptions(), MemoryBackend, OPTIONS, 4, 0, "", tmp_path, topology
     )
     config.check_host_of_worker(SimpleNamespace(rank=0))
-    with pytest.raises(ConfigError, match=r"\(6 GiB on this host\), but 4 GiB are available"):
+    with pytest.raises(ConfigError, match=r"makes 6 GiB on this host, but 4 GiB are available"):
         config.check_host_of_worker(SimpleNamespace(rank=2))

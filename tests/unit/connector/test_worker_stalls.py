@@ -7,7 +7,6 @@ from types import SimpleNamespace
 import pytest
 
 from umbp.backends.base import TransferOutcome
-from umbp.backends.host.gpu_pauses import Evicted
 from umbp.connector.kv.layout import LayerSpan
 from umbp.connector.metadata import Overlap, StepMetadata
 from umbp.connector.start.config import STALL_LIMIT_MS
@@ -15,6 +14,7 @@ from umbp.connector.worker import stalls
 from umbp.connector.worker.side import WorkerSide
 from umbp.connector.worker.stages import LayerStages
 from umbp.errors import BackendStalled
+from umbp.machine.gpu_pauses import Evicted
 
 from .worker_bench import KEYS, RANK, FakeWorkerPool, plan, step
 

@@ -12,11 +12,12 @@ from doctor_findings import assert_found, found
 from fake_host import healthy_host
 
 from umbp.backends.base import HostSite
-from umbp.backends.host import limits
 from umbp.backends.host.memory_volume import growth_bytes
 from umbp.backends.memory import MemoryBackend, MemoryOptions
+from umbp.connector.start.config import check_backend
 from umbp.doctor.config_file import ConfigFile
 from umbp.doctor.host import Host
+from umbp.machine import limits
 
 MIB = 1 << 20
 AVAILABLE = 20 * MIB
@@ -63,7 +64,9 @@ def mount(host, path, kind):
 )
 def test_doctor_and_engine_warn_alike(host, tmpfs, caplog, pool_mib, disk_mib, engines, said):
     given = options(tmpfs / "kv", pool_mib, disk_mib)
-    MemoryBackend.check_host(MemoryOptions(**given), HostSite(rank_count=2, engine_count=engines))
+    check_backend(
+        MemoryBackend, MemoryOptions(**given), HostSite(rank_count=2, engine_count=engines)
+    )
     transfer = {"kv_connector": "UMBPConnector", "kv_connector_extra_config": given}
     config = ConfigFile(transfer, flags={"data-parallel-size": engines})
     outcome = found("host memory", host, config, ranks=2)

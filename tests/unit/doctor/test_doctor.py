@@ -16,12 +16,13 @@ from umbp.backends.mori.master.address import Presence
 from umbp.connector import vllm_compat
 from umbp.doctor import software
 from umbp.doctor.config_file import ConfigFile
-from umbp.doctor.finding import Level
 from umbp.doctor.host import Probed
 from umbp.doctor.plan import read_plan
 from umbp.doctor.table import CHECKS, examine
 from umbp.errors import ConfigError
+from umbp.machine.finding import Level
 
+TOTAL = {"total_capacity_bytes": "4GiB"}
 DISTRIBUTED = {"backend": "distributed", "master_address": "10.0.0.1:15557", "trust_network": True}
 TRANSFER = {
     "kv_connector": "UMBPConnector",
@@ -202,7 +203,7 @@ def test_hip_runtime(host: FakeHost) -> None:
         ({"total_capacity_bytes": 8 * GIB}, 4, "ok", "pools take 8 GiB, 32 GiB are available"),
         ({"capacity_bytes": 8 * GIB}, 3, "ok", "pools take 24 GiB"),
         ({"capacity_bytes": 7 * GIB}, 4, "warn", "leave more for vLLM"),
-        ({"capacity_bytes": 8 * GIB + 1}, 4, "fail", "capacity_bytes to at most 6 GiB"),
+        ({"capacity_bytes": 8 * GIB + 1}, 4, "fail", "set it to at most 6 GiB"),
         (
             DISTRIBUTED | {"io_engine_host": "10.0.0.2", "total_capacity_bytes": 32 * GIB},
             4,
@@ -214,7 +215,7 @@ def test_hip_runtime(host: FakeHost) -> None:
             {"backend": "standalone", "auto_start": True, "capacity_bytes": 33 * GIB},
             2,
             "fail",
-            "pools take 33 GiB",
+            "capacity_bytes is 33 GiB, but 32 GiB are available",
         ),
     ],
 )
@@ -250,8 +251,8 @@ def test_a_capacity_that_holds_no_block_is_an_option_that_cannot_work(host: Fake
             "8 GiB on this host (2 ranks with 4 GiB each)",
         ),
         ({}, {"ranks": 3}, ""),
-        ({}, {"ranks": 2, "dp_size": 3}, "12 GiB on this host (3 engines with 4 GiB each)"),
-        ({}, {"ranks": 2, "nodes": 2}, "2 GiB on this host"),
+        (TOTAL, {"ranks": 2, "dp_size": 3}, "12 GiB on this host (3 engines with 4 GiB each)"),
+        (TOTAL, {"ranks": 2, "nodes": 2}, "2 GiB on this host"),
         ({"backend": "shared", "capacity_bytes": "4GiB"}, {"ranks": 2, "dp_size": 2}, ""),
     ],
 )
@@ -556,7 +557,8 @@ def test_the_advised_size_of_the_pool_passes(host: FakeHost, name: str, options:
 
     level, text = check(100 * GIB)
     assert level == "fail"
-    assert_found(check(text.partition(f"set option {name} to at most ")[2]), "ok")
+    assert text.startswith(f"option {name} is 100 GiB")
+    assert_found(check(text.partition("set it to at most ")[2]), "ok")
 
 
 def test_the_ports_of_rdma_must_be_free_too(host: FakeHost) -> None:

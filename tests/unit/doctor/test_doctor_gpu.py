@@ -11,8 +11,8 @@ from umbp.backends.copying.host import HostCopier
 from umbp.backends.copying.layers import HostLayerCopier
 from umbp.cli.main import main
 from umbp.doctor import copy_paths, gpu
-from umbp.doctor.finding import Level
 from umbp.doctor.host import Host, Probed
+from umbp.machine.finding import Level
 
 CPU = torch.device("cpu")
 

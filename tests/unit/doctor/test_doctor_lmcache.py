@@ -12,10 +12,10 @@ from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.connector.foreign.lmcache import REPLACEMENTS
 from umbp.connector.start.config import read_options
 from umbp.doctor.config_file import read_config_file
-from umbp.doctor.finding import Level
 from umbp.doctor.plan import EXTRA, read_plan
 from umbp.doctor.table import examine
 from umbp.errors import ConfigError
+from umbp.machine.finding import Level
 from umbp.options import option
 
 SECTION = "docs/migrate.md#from-lmcache"

@@ -68,7 +68,8 @@ def test_a_model_is_judged_by_its_configuration(
     host: FakeHost, tmp_path: Path, config: Any, ranks: int, level: str, word: str
 ) -> None:
     (tmp_path / "config.json").write_text(json.dumps(config))
-    assert_found(found("model", host, ranks=ranks, model=str(tmp_path)), level, word)
+    sized = {"total_capacity_bytes": "4GiB"}
+    assert_found(found("model", host, sized, ranks=ranks, model=str(tmp_path)), level, word)
 
 
 def test_repeated_heads_count_for_each_rank_that_keeps_its_own(host, tmp_path):

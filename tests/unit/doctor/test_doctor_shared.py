@@ -18,8 +18,8 @@ from fake_host import GIB, NO_GPU, healthy_host
 
 from umbp.cli.main import main
 from umbp.doctor import copy_paths
-from umbp.doctor.finding import Level
 from umbp.doctor.host import Host, Probed
+from umbp.machine.finding import Level
 
 pytestmark = pytest.mark.slow
 

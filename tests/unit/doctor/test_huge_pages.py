@@ -11,9 +11,10 @@ from worker_sites import SITE
 
 from umbp.backends.base import HostSite
 from umbp.backends.distributed import DistributedBackend
-from umbp.backends.host.limits import memory_limits
 from umbp.backends.mori.master.options import DistributedOptions
+from umbp.connector.start.config import check_backend
 from umbp.errors import ConfigError
+from umbp.machine.limits import memory_limits
 
 AMD, NVIDIA = "0x1dd8", "0x15b3"
 PAGES = "sys/kernel/mm/hugepages/hugepages-2048kB"
@@ -28,8 +29,8 @@ OPTIONS = {
 
 @pytest.fixture
 def host(tmp_path, monkeypatch):
-    monkeypatch.setattr("umbp.backends.mori.master.small_pages._ROOT", tmp_path)
-    monkeypatch.setattr("umbp.backends.host.options._ROOT", tmp_path)
+    monkeypatch.setattr("umbp.machine.machine._ROOT", tmp_path)
+    monkeypatch.setattr("umbp.machine.limits.memory_limits", lambda: memory_limits(tmp_path))
     monkeypatch.setattr("umbp.backends.host.options.memory_limits", lambda: memory_limits(tmp_path))
     monkeypatch.setattr(DistributedBackend, "check_available", lambda: None)
     return FakeHost(root=tmp_path)
@@ -37,7 +38,7 @@ def host(tmp_path, monkeypatch):
 
 def start_engine(options):
     site = HostSite(rank_count=2, has_workers=True, load_async=True)
-    DistributedBackend.check_host(DistributedOptions(**OPTIONS | options), site)
+    check_backend(DistributedBackend, DistributedOptions(**OPTIONS | options), site)
 
 
 def ask_doctor(subject, host, options):

@@ -10,7 +10,7 @@ from fake_host import FakeHost
 from lab.releases import vllm_is_before
 from umbp.doctor.config_file import ConfigFile
 from umbp.doctor.host import Host, Probed
-from umbp.doctor.memory import host_memory, pool_bytes
+from umbp.doctor.memory import host_memory
 from umbp.doctor.model import model
 from umbp.doctor.model_sizes import model_sizes
 from umbp.doctor.plan import read_plan
@@ -128,7 +128,7 @@ def test_without_vllm_windows_follow_the_flags(plan, flags, token_bytes, state_b
 
 def test_a_host_needs_memory_only_for_its_own_ranks():
     plan = read_plan({"capacity_bytes": "1MiB"}, ranks=4, pp_size=2, nodes=4)
-    assert pool_bytes(plan) == 8 << 20
+    assert plan.footprint.engine_bytes == 8 << 20
     assert "pools take 2 MiB" in host_memory(Host(), plan).what
     with pytest.raises(ConfigError, match="nnodes is 3, which does not divide"):
         read_plan({}, ranks=4, nodes=3)

@@ -9,9 +9,8 @@ import pytest
 import torch
 from doctor_findings import found, look
 from fake_host import GIB, healthy_host
-from numa_hosts import H200, add_gpu, use
+from numa_hosts import H200, add_gpu, config_of, use
 
-from umbp.connector.start.config import read_options
 from umbp.connector.start.host_pools import warn_of_gpu_tables
 from umbp.connector.vllm_compat import gpu_memory
 from umbp.doctor.config_file import ConfigFile
@@ -89,7 +88,7 @@ def test_both_count_what_one_rank_page_locks(
     raw = raw | {"capacity_bytes" if has_server else "total_capacity_bytes": size_gib * GIB}
     if "auto_start" in raw:
         raw["address"] = "unix:///nowhere/a.grpc.sock"
-    warn_of_gpu_tables(read_options(raw)[2], engine(ranks, engines, hosts, is_mla=is_mla))
+    warn_of_gpu_tables(config_of(raw), engine(ranks, engines, hosts, is_mla=is_mla))
     assert tables(caplog.text) == taken
     kind = '"kv_lora_rank": 512' if is_mla else '"num_key_value_heads": 64'
     host.write("config.json", f'{{"num_attention_heads": 64, {kind}}}')
@@ -104,7 +103,7 @@ def test_the_advised_share_ends_the_warning_and_a_larger_one_does_not(host, capl
     assert share == 0.97
     assert not tables(doctor(host, LARGE, gpu_memory_utilization=share))
     assert tables(doctor(host, LARGE, gpu_memory_utilization=share + 0.01))
-    options = read_options(LARGE)[2]
+    options = config_of(LARGE)
     warn_of_gpu_tables(options, engine(utilization=share))
     assert not caplog.text
     warn_of_gpu_tables(options, engine(utilization=share + 0.01))
@@ -128,7 +127,7 @@ def test_pages_of_64_kib_need_a_sixteenth(host, monkeypatch):
 
 def test_a_usual_pool_asks_no_gpu_for_its_size(host, caplog, monkeypatch):
     monkeypatch.setattr(gpu_memory, "total_bytes", lambda: pytest.fail("the start waits for NVML"))
-    warn_of_gpu_tables(read_options(SHARED | {"capacity_bytes": 256 * GIB})[2], engine())
+    warn_of_gpu_tables(config_of(SHARED | {"capacity_bytes": 256 * GIB}), engine())
     assert not caplog.text
 
 

@@ -33,11 +33,12 @@ import torch
 from umbp.backends.cache.memory_file import create_memory_file, populate
 from umbp.backends.copying import page_locks
 from umbp.backends.copying.page_locks import PageLocks, Pause
-from umbp.backends.host import huge_file, huge_pages, limits, numa_policy
-from umbp.backends.host.amd_driver import LIFT_LIMIT
+from umbp.backends.host import huge_file
 from umbp.backends.host.prefault import THREADS, Prefault, advise
-from umbp.backends.host.rocm import is_rocm
 from umbp.errors import BackendUnavailable, ConfigError
+from umbp.machine import huge_pages, limits, numa_policy
+from umbp.machine.amd_driver import LIFT_LIMIT
+from umbp.machine.rocm import is_rocm
 from umbp.options import format_size
 from umbp.utils.threads import DaemonExecutor
 

@@ -17,8 +17,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from umbp.backends.cache.memory_file import create_memory_file, populate
-from umbp.backends.host.huge_pages import PAGE_BYTES, memory_limit, shortage, shortage_of_memory
 from umbp.errors import ConfigError
+from umbp.machine.huge_pages import PAGE_BYTES, memory_limit, shortage, shortage_of_memory
 from umbp.options import format_size
 from umbp.utils.threads import DaemonExecutor
 

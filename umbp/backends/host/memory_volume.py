@@ -6,9 +6,8 @@ from pathlib import Path
 from typing import Final
 
 from umbp.backends.cache.disk.folder import own_folder
-from umbp.backends.host.limits import MemoryLimits, is_in_memory
 from umbp.errors import BackendUnavailable
-from umbp.options import format_size
+from umbp.machine.limits import is_in_memory
 from umbp.utils.timeouts import bounded_call
 
 _ANSWER_S: Final = 2.0
@@ -17,6 +16,8 @@ _ANSWER_S: Final = 2.0
 
 def growth_bytes(disk_path: str, capacity_bytes: int, root: Path = Path("/")) -> int:
     """Returns how much more host memory a disk on a tmpfs or ramfs takes as it fills, else 0."""
+    if not disk_path:
+        return 0
     try:
         directory = bounded_call(lambda: _folder_in_memory(disk_path, root), _ANSWER_S, disk_path)
         if directory is None:
@@ -34,20 +35,3 @@ def _folder_in_memory(disk_path: str, root: Path) -> Path | None:
     path = Path(disk_path).resolve()
     directory = path if path.exists() else path.parent
     return directory if is_in_memory(directory, root) else None
-
-
-def danger_of_disk(
-    pool_bytes: int, disk_bytes: int, limits: MemoryLimits | None
-) -> tuple[str, str] | None:
-    """Returns (problem, advice) if pools and the growth of a disk leave too little memory."""
-    if not disk_bytes or limits is None or not limits.is_tight_after(pool_bytes + disk_bytes):
-        return None
-    is_over = pool_bytes + disk_bytes > limits.available_bytes
-    return (
-        f"option disk_path is in host memory (tmpfs or ramfs): pools take "
-        f"{format_size(pool_bytes)} and the disk up to {format_size(disk_bytes)} more, "
-        f"{format_size(limits.available_bytes)} are available"
-        + (", so Linux may kill the engine as the disk fills" if is_over else ""),
-        "put it on a drive, or lower the capacities of pool and disk until they take at most "
-        f"{format_size(limits.advised_bytes)} together",
-    )

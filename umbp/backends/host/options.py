@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Options that several backends have, such as the capacity of a pool in host memory."""
 
-import logging
 from collections.abc import Sequence
 from fractions import Fraction
 from pathlib import Path
@@ -9,27 +8,23 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.backends.host import numa, numa_policy
-from umbp.backends.host.amd_driver import Registrations, amd_driver
-from umbp.backends.host.huge_pages import (
-    free_huge_pages,
-    huge_pages_of,
-    shortage_of_memory,
-    whole_pages,
-)
-from umbp.backends.host.limits import MemoryLimits, memory_limits
+from umbp.backends.job_runner import TRANSFER_THREADS_MAX
 from umbp.backends.records import HostSite, PoolSite, WorkerSite
 from umbp.errors import ConfigError
+from umbp.machine import numa
+from umbp.machine.checks import check_room
+from umbp.machine.footprint import Footprint
+from umbp.machine.limits import memory_limits
+from umbp.machine.machine import Machine
 from umbp.options import format_size, option
 
-logger = logging.getLogger(__name__)
-
 DEFAULT_TOTAL_CAPACITY_BYTES: Final = 4 << 30
-TRANSFER_THREADS_MAX: Final = 16
+"""The size of a pool that a program opens without a size. An engine chooses one."""
+CHOSEN_SIZE: Final = (
+    "Without a size, umbp takes twice the GPUs' KV cache, within their share of the host's memory."
+)
 _CAPACITY_BYTES_MIN: Final = 64 << 10
 """The smallest plausible pool of a rank. With every common model, one KV block takes more."""
-
-_ROOT: Final = Path("/")
 
 
 def transfer_threads_option() -> Any:
@@ -67,7 +62,7 @@ class PoolOptions:
     total_capacity_bytes: int | None = option(
         None,
         help="The size of the pool in host memory, summed over all ranks and hosts of an engine. "
-        "It is 4 GiB if you give no capacity.",
+        f"{CHOSEN_SIZE}",
         unit="bytes",
         minimum=1,
     )
@@ -100,45 +95,28 @@ class PoolOptions:
                 "them"
             )
 
-    def check_host(self, site: HostSite) -> None:
-        """Raises ``ConfigError`` if this host cannot give the engine its pools.
-
-        It only warns of the limit of AMD's driver, and of NUMA and cgroup settings that may harm.
-        """
-        self.share_bytes(site.rank_count)
-        if site.has_workers:
-            self.require_numa_node()
-            # Only now can the sum be checked: later, some ranks have taken their share already.
-            pools = site.pools or PoolSite.equal(site.rank_count)
-            limits, counted = memory_limits(), self.registrations(site)
-            self._require_memory(
-                pools, pools * site.engine_count, limits, site.engine_count, counted
-            )
-            name, given, _ = self._share(1)
-            size_bytes = self.bytes_of(pools) * site.engine_count
-            if danger := amd_driver(limits).danger(size_bytes, counted, name, given):
-                logger.warning("%s; %s", *danger)
-            self._warn_of_placement(pools * site.engine_count, limits)
-
-    def _warn_of_placement(self, pools: Sequence[PoolSite], limits: MemoryLimits | None) -> None:
-        node, is_huge = self.numa_node, not self.normal_bytes(pools, _ROOT)
-        dangers = limits and limits.dangers_of_placement(
-            self.bytes_of(pools), node, is_huge=is_huge
+    def footprint(self, site: HostSite) -> Footprint:
+        """Returns what the pools of a host's engines take. Subclasses add what is their own."""
+        name, given, _ = self._share(1)
+        is_sized = self.capacity_bytes is not None or self.total_capacity_bytes is not None
+        engine_bytes = self.bytes_of(site.local_pools) * is_sized
+        return Footprint(
+            site,
+            engine_bytes * site.engine_count,
+            option=name,
+            scale=Fraction(site.worker_count) if self.capacity_bytes else site.pool_share,
+            option_bytes=given * is_sized,
+            total=self._describe_host(engine_bytes, site) if is_sized else "",
+            resize=lambda size: attrs.evolve(self, total_capacity_bytes=size, capacity_bytes=None),
+            needs_size=not is_sized,
+            numa_node=self.numa_node,
         )
-        for danger in dangers or ():
-            logger.warning("%s; %s", *danger)
-        if node is not None and (refusal := numa_policy.refusal()):
-            logger.warning("%s; %s", *numa_policy.ignored_option(node, *refusal))
-
-    def registrations(self, site: HostSite) -> Registrations:
-        """Returns how many processes register each byte of the pools with the GPU's driver."""
-        return Registrations()
 
     def require_numa_node(self) -> None:
         """Raises ``ConfigError`` if this machine lacks the NUMA node in option ``numa_node``."""
         if self.numa_node is None:
             return
-        nodes = limits.nodes if (limits := memory_limits()) else numa.read_nodes(_ROOT)
+        nodes = limits.nodes if (limits := memory_limits()) else numa.read_nodes(Path("/"))
         if self.numa_node not in nodes.ids:
             raise ConfigError(
                 f"option numa_node is {self.numa_node}, but /{numa.FOLDER} has no such node; name "
@@ -172,9 +150,21 @@ class PoolOptions:
         All pools of the worker's host together must not be larger than its memory. This pool must
         also fit into the memory that is available now.
         """
-        counted = Registrations(len(site.pool.ranks))
-        self._require_memory(site.pools_on_host, [site.pool], memory_limits(), counted=counted)
-        return self.bytes_of([site.pool])
+        size_bytes, machine = (
+            self.bytes_of([site.pool]),
+            attrs.evolve(Machine.here(), memory=memory_limits()),
+        )
+        on_host, own = (
+            self.footprint(
+                HostSite(rank_count=site.rank_count, pools=pools, kv_copies=len(site.pool.ranks))
+            )
+            for pools in (site.pools_on_host, (site.pool,))
+        )
+        # Other ranks may have taken their memory or their huge pages already.
+        on_host = attrs.evolve(on_host, huge_page_count=own.huge_page_count)
+        for problem in check_room(on_host, machine, own.size_bytes):
+            raise ConfigError(str(problem))
+        return size_bytes
 
     def bytes_of(self, pools: Sequence[PoolSite]) -> int:
         """Returns the capacity of some pools together."""
@@ -183,11 +173,12 @@ class PoolOptions:
         total = self.total_capacity_bytes or DEFAULT_TOTAL_CAPACITY_BYTES
         return sum(int(total * one.share) for one in pools)
 
-    def describe_host(self, engine_bytes: int, rank_count: int, engine_count: int) -> str:
+    def _describe_host(self, engine_bytes: int, site: HostSite) -> str:
         """Says what all pools of a host take, or returns "" if the option's value says it.
 
-        ``engine_bytes`` and ``rank_count`` are what this host has of each engine.
+        ``engine_bytes`` is what this host has of each engine.
         """
+        rank_count, engine_count = site.local_ranks, site.engine_count
         _, given, _ = self._share(1)
         counts = [f"{engine_count} engines"] * (engine_count > 1)
         each = engine_bytes
@@ -199,53 +190,3 @@ class PoolOptions:
             is_given = 0 <= given - engine_bytes * engine_count < rank_count
             return "" if is_given else f"{total} on this host"
         return f"{total} on this host ({' of '.join(counts)} with {format_size(each)} each)"
-
-    def gets_huge_pages(self, sizes: Sequence[int], root: Path) -> bool:
-        """Returns whether pools of these sizes get huge pages, and so take no other memory."""
-        asks = getattr(self, "use_hugepages", False)
-        return asks and 0 < huge_pages_of(sizes) <= free_huge_pages(self.numa_node, root)
-
-    def normal_bytes(self, pools: Sequence[PoolSite], root: Path) -> int:
-        """Returns how much normal memory these pools would take now."""
-        sizes = [self.bytes_of([one]) for one in pools]
-        return 0 if self.gets_huge_pages(sizes, root) else sum(sizes)
-
-    def _require_memory(
-        self,
-        pools: Sequence[PoolSite],
-        new: Sequence[PoolSite],
-        limits: MemoryLimits | None,
-        engine_count: int = 1,
-        counted: Registrations | None = None,
-    ) -> None:
-        """Raises ``ConfigError`` if ``pools`` exceed the host's memory, or ``new`` what is free.
-
-        ``pools`` count once for each engine. ``counted`` lowers only the size that the error
-        advises. Pools in huge pages are checked only against the container's memory limit.
-        """
-        if getattr(self, "use_hugepages", False) is not False and (
-            problem := shortage_of_memory(whole_pages(self.bytes_of(new)), _ROOT)
-        ):
-            raise ConfigError(problem)
-        if limits is None or not self.normal_bytes(new, _ROOT):
-            return
-        if self.bytes_of(pools) * engine_count > limits.total_bytes:
-            there = (
-                f"this machine has {format_size(limits.total_bytes)} in all{limits.outside_gpus}"
-            )
-        elif self.bytes_of(new) > limits.available_bytes:
-            there = f"{format_size(limits.available_bytes)} are available{limits.outside_gpus}"
-        else:
-            return
-        name, given, _ = self._share(1)
-        count, noun, share = engine_count, "data-parallel engines", sum(one.share for one in pools)
-        if name == "capacity_bytes":
-            count, noun, share = count * sum(len(one.ranks) for one in pools), "ranks", Fraction(1)
-        each = f" on each of {count} {noun}" if count > 1 else ""
-        here = f" ({format_size(self.bytes_of(pools))} on this host)" if share < 1 else ""
-        counted = counted or Registrations()
-        most = amd_driver(limits).capped(limits.advised_bytes, counted) // (count * share)
-        raise ConfigError(
-            f"option {name} is {format_size(given)}{here}{each}, but {there}; set it to at most "
-            f"{format_size(most)}"
-        )

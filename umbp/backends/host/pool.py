@@ -29,13 +29,13 @@ from umbp.backends.cache.slabs import DEFAULT_ALIGNMENT_BYTES, rounded
 from umbp.backends.copying.host import Announce, Copier, HostCopier
 from umbp.backends.copying.layers import open_layer_copier
 from umbp.backends.copying.layouts import check_parts, cut
-from umbp.backends.host import limits
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.host.pins import HostPins
 from umbp.backends.host.upkeep import Upkeep
 from umbp.backends.job_runner import JobLanes, JobPool, JobRunner, TransferKind
 from umbp.backends.layered import PinObjects
 from umbp.errors import BackendError, BackendUnavailable
+from umbp.machine import limits
 from umbp.options import format_size
 
 if TYPE_CHECKING:

@@ -4,10 +4,14 @@
 import importlib.util
 from typing import Any, ClassVar, Final
 
+import attrs
+
 from umbp.backends.base import Backend, HostSite, KVMemory, WorkerSite
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.mori.library import LOG_LEVELS, MoriLibrary, load_mori
 from umbp.errors import ConfigError
+from umbp.machine.footprint import SET_HUGE_PAGES, Footprint
+from umbp.machine.huge_pages import huge_pages_of
 from umbp.options import option
 
 DEVICE_TYPES: Final = ("cpu", "cuda")
@@ -80,7 +84,12 @@ class MoriBackend(Backend):
         if site.has_workers and importlib.util.find_spec("mori") is None:
             cls.check_available()
         if isinstance(options, PoolOptions):
-            options.check_host(site)
+            options.share_bytes(site.rank_count)
+
+    @classmethod
+    def footprint(cls, options: Any, site: HostSite) -> Footprint:
+        pools: Footprint = options.footprint(site)
+        return pools
 
     @classmethod
     def stages_kv(cls, options: Any) -> bool:
@@ -90,6 +99,18 @@ class MoriBackend(Backend):
         import torch  # umbp's own modules load without it.
 
         return torch.version.cuda is not None
+
+
+def with_mori_pages(pools: Footprint, *, use_hugepages: bool) -> Footprint:
+    """Adds how MORI takes huge pages: whole ones for each rank, if its node has enough."""
+    count = pools.site.worker_count
+    return attrs.evolve(
+        pools,
+        use_hugepages=None if use_hugepages else False,
+        to_huge_pages=SET_HUGE_PAGES,
+        huge_page_count=huge_pages_of([pools.size_bytes // count] * count),
+        needs_node=True,
+    )
 
 
 def require_device(backend: str, site: WorkerSite) -> None:

@@ -67,11 +67,6 @@ def default_epoch_path(below: str) -> Path:
     return default_folder() / (f"shared.{name}.epoch" if below else "shared.epoch")
 
 
-def has_default_server() -> bool:
-    """Returns whether a server of any model runs at a default address."""
-    return bool(default_servers())
-
-
 def default_servers() -> list[Address]:
     """Returns the addresses of the running servers that have a default address, one per model."""
     paths = default_folder().glob("shared-*.sock")

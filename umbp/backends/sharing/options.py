@@ -8,7 +8,6 @@ import attrs
 
 from umbp.backends.cache.store.url import StoreUrl
 from umbp.backends.host import disk, store
-from umbp.backends.host.huge_pages import huge_pages_option
 from umbp.backends.host.options import (
     DEFAULT_TOTAL_CAPACITY_BYTES,
     queue_limit_option,
@@ -18,11 +17,11 @@ from umbp.backends.sharing.address import (
     Address,
     default_address,
     default_epoch_path,
-    has_default_server,
     parse_address,
 )
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import ConfigError
+from umbp.machine.huge_pages import huge_pages_option
 from umbp.options import option
 
 
@@ -33,8 +32,9 @@ class SharedOptions:
     capacity_bytes: int | None = option(
         None,
         help="The size of the pool that all engines of this host with the same model and settings "
-        "share. The first engine starts a server of this size. It is 4 GiB if you give neither "
-        "this nor an address.",
+        "share. The first engine starts a server of this size. If you give neither this nor an "
+        "address, umbp chooses the size as for total_capacity_bytes, for the GPUs of the first "
+        "command.",
         unit="bytes",
         minimum=1,
     )
@@ -81,11 +81,6 @@ class SharedOptions:
         """Whether the disk of a server with these options also has a daily limit on writes."""
         return self.disk_write_bytes_per_s is None
 
-    @property
-    def size_setting(self) -> str:
-        """Names what sizes the pool, for advice."""
-        return "capacity_bytes" if self.starts_server else "the server's --capacity-bytes"
-
     def address_for(self, namespace: bytes) -> Address:
         """Returns the address of the server for an engine with this namespace."""
         if self.address:
@@ -127,13 +122,6 @@ class SharedOptions:
         if not self.address or (address := parse_address(self.address)).listener() is None:
             return None
         return PoolSettings.read(address)
-
-    def may_join_server(self) -> bool:
-        """Returns whether a server runs that this engine may join, so it needs no new memory.
-
-        Without ``address``, the server of any model counts.
-        """
-        return self.find_server() is not None if self.address else has_default_server()
 
     @property
     def _absolute_disk_path(self) -> str:

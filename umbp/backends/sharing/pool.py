@@ -24,7 +24,6 @@ from umbp.backends.base import (
 )
 from umbp.backends.copying.host import Copier
 from umbp.backends.copying.layers import LayerCopier, open_layer_copier
-from umbp.backends.host import limits
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.host.pool import open_copier, sampler
 from umbp.backends.job_runner import NOTICES
@@ -39,6 +38,7 @@ from umbp.backends.sharing.session import Session
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.backends.sharing.tally import PoolTally
 from umbp.errors import BackendError, BackendUnavailable, UsageError
+from umbp.machine import limits
 
 if TYPE_CHECKING:
     from umbp.backends.copying.page_locks import Pause
@@ -212,9 +212,16 @@ class SharedPool(WorkerPool):
         session = self._session
         return session.pin(parts) if session is not None else None
 
+    def _own_settings(self, address: Address) -> PoolSettings | None:
+        """Returns what a new server would get. A running one's size replaces umbp's choice."""
+        own, runs = self._options.own_settings(), address.listener() is not None
+        if own and self._site.has_chosen_size and runs and (found := PoolSettings.read(address)):
+            return attrs.evolve(own, capacity_bytes=found.capacity_bytes)
+        return own
+
     def _join(self, memory: KVMemory) -> Member:
-        site, own = self._site, self._options.own_settings()
-        address = self._options.address_for(memory.namespace)
+        site, address = self._site, self._options.address_for(memory.namespace)
+        own = self._own_settings(address)
         join = Join(
             version=VERSION,
             name=self._name,
@@ -228,7 +235,7 @@ class SharedPool(WorkerPool):
         )
         start = partial(start_server, address, own, self._options.epoch_path) if own else None
         member = Member(address, start, join, partial(self._open_session, address), self._tally)
-        found = PoolSettings.read(address)
+        own, found = self._own_settings(address), PoolSettings.read(address)
         if own and found and not site.rank and found != own:
             logger.warning(
                 "the server at %s has %s, and keeps the settings that it was started with; this "

@@ -14,13 +14,14 @@ from umbp.backends.base import PoolSite
 from umbp.backends.cache.disk.folder import DiskFolder
 from umbp.backends.cache.memory_file import create_memory_file
 from umbp.backends.cache.slabs import DEFAULT_ALIGNMENT_BYTES, rounded
-from umbp.backends.host import disk, huge_file, huge_pages, pool_file, store
+from umbp.backends.host import disk, huge_file, pool_file, store
 from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.messages import Join, Place
 from umbp.backends.sharing.pool_process import PoolProcess
 from umbp.backends.sharing.served import Pool, ServedPlan, ServedPool
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import ConfigError
+from umbp.machine import huge_pages
 from umbp.options import format_size
 from umbp.utils.threads import DaemonExecutor
 

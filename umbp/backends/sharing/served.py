@@ -26,13 +26,13 @@ from umbp.backends.cache.server import CacheServer
 from umbp.backends.cache.store.tier import StoreShare, StoreTier
 from umbp.backends.cache.store.url import StoreUrl
 from umbp.backends.cache.tiered import TieredManager
-from umbp.backends.host import limits
 from umbp.backends.shared_epoch import EpochStart
 from umbp.backends.sharing.holds import HOLDS_MAX, HoldLeases
 from umbp.backends.sharing.mapping import PoolMapping
 from umbp.backends.sharing.messages import Layout, Place
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import ConfigError
+from umbp.machine import limits
 from umbp.utils.threads import DaemonExecutor
 
 GPU_GRACE_S: Final = 10.0

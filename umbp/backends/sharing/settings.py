@@ -4,6 +4,7 @@
 import contextlib
 import logging
 import time
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -14,11 +15,14 @@ from umbp.backends.cache.disk import segments
 from umbp.backends.cache.disk.folder import DiskFolder, open_folder, own_folder
 from umbp.backends.cache.disk.volume import check_volume
 from umbp.backends.cache.store.url import StoreUrl
-from umbp.backends.host import disk, huge_pages, limits
-from umbp.backends.host.amd_driver import Registrations, amd_driver
-from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
+from umbp.backends.host import disk
+from umbp.backends.host.memory_volume import growth_bytes
 from umbp.backends.sharing.address import Address
 from umbp.errors import ConfigError
+from umbp.machine import checks, huge_pages, limits
+from umbp.machine.footprint import SET_HUGE_PAGES, Footprint
+from umbp.machine.machine import Machine
+from umbp.machine.site import HostSite
 from umbp.options import format_size
 from umbp.utils.private_files import replace_file
 
@@ -93,26 +97,28 @@ class PoolSettings:
             return not huge_pages.shortage(self.huge_page_count, root, may_have_them=may_run)
         return self.use_hugepages
 
-    def check_host(
-        self,
-        *,
-        may_run: bool = False,
-        needs_disk: bool = True,
-        counted: Registrations | None = None,
-    ) -> list[str]:
-        """Returns warnings, or raises ``ConfigError`` if this host cannot run the server.
+    def footprint(self, site: HostSite) -> Footprint:
+        """Returns what a new server with these settings takes."""
+        return Footprint(
+            site,
+            self.capacity_bytes,
+            in_server=True,
+            is_mapped=True,
+            use_hugepages=self.use_hugepages,
+            to_huge_pages=SET_HUGE_PAGES,
+            huge_page_count=self.huge_page_count,
+            disk_growth=partial(growth_bytes, self.disk_path, self.disk_capacity_bytes or 0),
+        )
 
-        With ``may_run``, the server may have taken its memory already. Without ``needs_disk``, an
-        unusable disk is only a warning.
+    def check_tiers(self, *, needs_disk: bool = True) -> list[str]:
+        """Returns warnings, or raises ``ConfigError`` if the server cannot use its disk or store.
+
+        Without ``needs_disk``, an unusable disk is only a warning.
         """
-        if self.use_hugepages is not False:
-            problem = huge_pages.shortage(self.huge_page_count, may_have_them=may_run)
-            huge_pages.refuse_or_warn(problem, is_required=bool(self.use_hugepages))
-        memory = self._check_memory(may_run, counted)
         if self.store_url:
             StoreUrl.parse(self.store_url).check()
         try:
-            warnings = self._check_disk(memory, may_run)
+            warnings = self._check_disk()
         except ConfigError as error:
             if needs_disk:
                 raise
@@ -126,43 +132,19 @@ class PoolSettings:
         The folder is None without a usable disk. No engine starts without the server, so the server
         starts without a disk that it cannot use.
         """
-        memory = self._check_memory(may_run=False)
+        pools, machine = self.footprint(HostSite(rank_count=1)), Machine.here()
+        for problem in checks.check_room(pools, machine, pools.new_bytes(machine.root)):
+            raise ConfigError(str(problem))
         try:
-            warnings = self._check_disk(memory, may_run=False)
+            warnings = [*self._check_disk(), *map(str, checks.check_disk(pools, machine))]
             folder = open_folder(self.disk_path) if self.disk_path else None
         except ConfigError as error:
             return [f"the disk is off until the server restarts: {error}"], None
         _require_one_engine(self.disk_path)
         return warnings, folder
 
-    def _check_memory(
-        self, may_run: bool, counted: Registrations | None = None
-    ) -> limits.MemoryLimits | None:
-        memory = limits.memory_limits()
-        if self.gets_huge_pages(may_run=may_run):
-            return memory
-        if memory and self.capacity_bytes > (
-            room := memory.total_bytes if may_run else memory.available_bytes
-        ):
-            there = "this machine has {} in all" if may_run else "{} are available"
-            driver = amd_driver(memory)
-            most = driver.capped(memory.advised_bytes, counted or driver.on_each_gpu())
-            raise ConfigError(
-                f"option capacity_bytes is {format_size(self.capacity_bytes)}, but "
-                f"{there.format(format_size(room))}; set it to at most "
-                f"{format_size(most)}"
-            )
-        return memory
-
-    def _check_disk(self, memory: limits.MemoryLimits | None, may_run: bool) -> list[str]:
-        if not self.disk_path:
-            return []
-        warnings = list(check_volume(self.disk_path).flaws)
-        growth = growth_bytes(self.disk_path, self.disk_capacity_bytes or 0)
-        taken = 0 if may_run or self.gets_huge_pages() else self.capacity_bytes
-        if danger := danger_of_disk(taken, growth, memory):
-            warnings.append("; ".join(danger))
-        return warnings
+    def _check_disk(self) -> list[str]:
+        return list(check_volume(self.disk_path).flaws) if self.disk_path else []
 
     def wait_for_memory(self, address: Address) -> None:
         """Waits until the host has the pool's memory, which the last server's engines may map.

@@ -6,7 +6,7 @@ from typing import Any, Final, TypeAlias
 
 import attrs
 
-from umbp.backends.host.options import TRANSFER_THREADS_MAX
+from umbp.backends.job_runner import TRANSFER_THREADS_MAX
 from umbp.utils.values import parse_bool, parse_count, parse_size
 
 

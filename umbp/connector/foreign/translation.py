@@ -13,8 +13,6 @@ from typing import Any, Final, NamedTuple
 
 import attrs
 
-from umbp.backends.host.options import DEFAULT_TOTAL_CAPACITY_BYTES, PoolOptions
-from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.advice import FROM_LMCACHE
 from umbp.connector.foreign.lmcache import replacements
 from umbp.connector.foreign.table import (
@@ -144,7 +142,6 @@ def translate(
             result.differences.append(Difference(what, "delete option eviction_policy"))
         if is_shared and _LRU in result.options.items():
             del result.options[_LRU[0]]  # This backend evicts so in any case.
-    _warn_of_default_size(result, owners)
     return result
 
 
@@ -299,28 +296,6 @@ def _keep_defaults(
             options["node_address"] = address
         if "io_engine_host" not in options and "master_address" in options:
             options["io_engine_host"] = address or _address_towards(options["master_address"])
-
-
-def _warn_of_default_size(result: Translation, owners: Mapping[str, type]) -> None:
-    """Adds a warning to ``result`` if no option sizes the pool.
-
-    It does so also without a foreign option: a configuration may have only the names that both
-    connectors use.
-    """
-    sizes = ("total_capacity_bytes", "capacity_bytes")
-    owner, options = owners.get(sizes[0], object), result.options
-    default = format_size(DEFAULT_TOTAL_CAPACITY_BYTES)
-    is_sized = options.get(sizes[1]) is not None or options.get("address")
-    if owners.get(sizes[1]) is SharedOptions and not is_sized:
-        what = f"no option sizes the pool, so it has umbp's default, {default} for all engines"
-        result.differences.append(Difference(what, f"set option {sizes[1]}"))
-    if not issubclass(owner, PoolOptions):
-        return
-    # Another package's backend may have a default of its own.
-    fields = attrs.fields_dict(owner)
-    if all(options.get(name, fields[name].default) is None for name in sizes):
-        what = f"no option sizes the pool, so it has umbp's default, {default} for all ranks"
-        result.differences.append(Difference(what, f"set option {sizes[0]}"))
 
 
 def _address_towards(master: Any) -> str:

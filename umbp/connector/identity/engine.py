@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.backends.sharing.options import SharedOptions
+from umbp.backends.sharing.place import PlacesPools
 from umbp.connector.identity import foreign, layers, settings
 from umbp.connector.identity.attributes import Parts, parts_of
 from umbp.connector.identity.earlier import FIXES
@@ -126,8 +126,9 @@ def identify_worker(
     if worker is None or config.topology.is_first_on_host(parallel.rank % config.rank_count):
         found = survey_disk(config, manifest, configured, vllm_config, spelled)
         # Before the next exchange, after which any rank may start the server.
-        if isinstance(config.backend_options, SharedOptions):
-            pool = OwnPool(config.backend_options, namespace, hidden(manifest))
+        if issubclass(config.backend, PlacesPools):
+            place = config.backend.place_of(config.backend_options, namespace)
+            pool = OwnPool(place, namespace, hidden(manifest))
             pool.check_memory()
     earlier, on_disk, unadopted_bytes = found if worker is None else running.gather(found)[0]
     of_pool = "" if pool is None else "; a new pool" if pool.is_new else "; joins a running pool"

@@ -23,9 +23,11 @@ from umbp.connector.kv.topology import Topology
 from umbp.connector.metadata import DiskSpeed
 from umbp.connector.start.config import STALL_LIMIT_MS, Addresses, ConnectorConfig
 from umbp.connector.start.hosts import HostId, require_one_host, this_host
+from umbp.connector.start.pool_size import with_size
 from umbp.connector.vllm_compat.network import host_address
 from umbp.connector.vllm_compat.running import calling_executor
 from umbp.errors import ConfigError
+from umbp.machine.pool_size import Size
 
 logger = logging.getLogger(__name__)
 
@@ -57,6 +59,7 @@ class Greeting:
     identity: Identity
     topology: Topology
     instance: str
+    chosen_size: Size | None = None
 
 
 _offered: Final[dict[str, Greeting]] = {}
@@ -153,7 +156,7 @@ def accept(
     heard = attrs.evolve(
         config, topology=first.topology, addresses=addresses, block_bytes=first.block_bytes
     )
-    return heard, first.identity
+    return with_size(heard, first.chosen_size), first.identity
 
 
 def _open_ports(config: ConnectorConfig, paths: Mapping[int, Path]) -> dict[int, RemoteSocket]:

@@ -11,13 +11,14 @@ import logging
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from umbp.backends.host import limits
 from umbp.backends.sharing.address import Address, default_servers
-from umbp.backends.sharing.options import SharedOptions
+from umbp.backends.sharing.checks import promised_bytes
+from umbp.backends.sharing.place import Place
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.connector.identity.fields import differences, name_differences
 from umbp.connector.identity.hiding import comparable
 from umbp.errors import ConfigError
+from umbp.machine import limits
 from umbp.options import format_size
 from umbp.utils.private_files import replace_file
 
@@ -64,13 +65,9 @@ class OwnPool:
         is_new: Whether no server runs for this engine yet.
     """
 
-    def __init__(
-        self, options: SharedOptions, namespace: bytes, manifest: Mapping[str, Any]
-    ) -> None:
-        self._address = options.address_for(namespace)
-        self._own = None if options.address else options.own_settings()
+    def __init__(self, place: Place, namespace: bytes, manifest: Mapping[str, Any]) -> None:
+        self._address, self._own, self.is_new = place
         self._namespace, self._manifest = namespace, manifest
-        self.is_new = options.starts_server and self._address.listener() is None
 
     def check_memory(self) -> None:
         """Raises ``ConfigError`` if the host has no room for this pool beside the running ones.
@@ -81,11 +78,7 @@ class OwnPool:
         if own is None or not others or not memory or own.gets_huge_pages():
             return
         # A pool takes its pages only as they are used, so the available memory does not show it.
-        running = sum(
-            one.settings.capacity_bytes
-            for one in others
-            if not one.settings.gets_huge_pages(may_run=True)
-        )
+        running = promised_bytes([one.settings for one in others])
         room = max(0, min(memory.available_bytes, memory.host_bytes - running))
         if own.capacity_bytes > room:
             raise ConfigError(

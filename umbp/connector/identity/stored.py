@@ -23,8 +23,8 @@ from umbp import __version__
 from umbp.backends.base import StoredNamespace
 from umbp.backends.cache.disk.formats import UNKNOWN_RELEASE, WRITERS
 from umbp.backends.cache.store.url import StoreUrl
+from umbp.backends.servers import store_url
 from umbp.backends.shared_epoch import SharedEpoch
-from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.identity.earlier import HOW_TO_ADOPT, as_of_0_14, as_of_0_15, is_earlier
 from umbp.connector.identity.fields import differences, name_differences
 from umbp.connector.identity.hiding import comparable, filled, hidden
@@ -159,8 +159,7 @@ def survey_disk(
 def _of_store(config: ConnectorConfig, manifest: dict[str, Any], vllm_config: Any) -> Survey:
     """Labels the engine's namespace in its store, if any. It lists none, as that may hang."""
     options, model = config.backend_options, vllm_config.model_config
-    settings = options.server_settings() if isinstance(options, SharedOptions) else options
-    if not (url := getattr(settings, "store_url", "")):
+    if not (url := store_url(config.backend, options)):
         return Survey()
     own, name = digest(manifest), _IN_URL.sub("", model.model_weights or model.model)
     config.backend.label_kv_on_disk(options, own, _as_written(manifest, own), name)

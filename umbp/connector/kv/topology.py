@@ -143,6 +143,11 @@ class Topology:
         row = self.shards.get(group_index)
         return rank if row is None else row[rank]
 
+    def copies(self, rank: int) -> int:
+        """Returns the fewest ranks that share the objects of one of this rank's shared groups."""
+        rows = (row for row in self.shards.values() if row[rank] is not None)
+        return min((row.count(row[rank]) for row in rows), default=1)
+
     def shards_of(self, group_index: int) -> tuple[int, ...]:
         """Returns the ranks that have an object of their own for each block of a group."""
         return tuple(one for one in range(self.rank_count) if self.shard(group_index, one) == one)

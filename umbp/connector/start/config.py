@@ -3,7 +3,7 @@
 
 import hashlib
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from fractions import Fraction
 from pathlib import Path
 from typing import Any, Final
@@ -11,7 +11,6 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.base import Backend, HostSite, PoolSite
-from umbp.backends.host.rocm import is_rocm
 from umbp.backends.lookup.ports import RemoteSocket
 from umbp.backends.lookup.sockets import private_directory_of, socket_path
 from umbp.backends.registry import find_backend, installed_backends
@@ -23,10 +22,14 @@ from umbp.connector.foreign.translation import (
 )
 from umbp.connector.kv.topology import Topology
 from umbp.connector.vllm_compat.engine import is_one_of_several_servers
-from umbp.connector.vllm_compat.numa_bind import binds_workers
+from umbp.connector.vllm_compat.numa_bind import binds_workers, worker_nodes
 from umbp.errors import ConfigError
 from umbp.fsm import CoreLimits
 from umbp.keys import NAMESPACE_BYTES, KeySpace
+from umbp.machine import checks
+from umbp.machine.machine import Machine
+from umbp.machine.pool_size import Size
+from umbp.machine.rocm import is_rocm
 from umbp.options import DEFAULT_WHERE, option, parse_options, show_refused
 from umbp.utils.private_files import REPORTS, check_private_directory
 
@@ -269,6 +272,15 @@ def options_beside_connectors(extra: Mapping[str, Any], backend: type[Backend]) 
     return sorted(extra.keys() & (ours.keys() | FOREIGN_NAMES))
 
 
+def check_backend(
+    backend: type[Backend], options: Any, site: HostSite, nodes_of_workers: Sequence[int] = ()
+) -> None:
+    """Runs a backend's own checks, and then those of what it takes from the host."""
+    backend.check_host(options, site)
+    if site.has_workers:
+        checks.require(backend.footprint(options, site), Machine.here(nodes_of_workers))
+
+
 def kv_cache_access(
     raw: Mapping[str, Any], find: Callable[[str], type[Backend]] = find_backend
 ) -> str:
@@ -315,6 +327,8 @@ class ConnectorConfig:
     has_lookup_timeout: bool = False
     # None: the user has set ``timeout_ms``, and a copy that hangs for so long stops the engine.
     stall_limit_ms: int | None = None
+    # None: the user has sized the pool, or it is a server's.
+    chosen_size: Size | None = None
 
     @classmethod
     def from_vllm(
@@ -361,8 +375,8 @@ class ConnectorConfig:
 
     def check_host(
         self, parallel: Any, *, has_started: bool = False, kv_copies: int | None = None
-    ) -> HostSite:
-        """Checks that this host can run umbp, and returns a description of its engines and pools.
+    ) -> None:
+        """Checks that this host can run umbp.
 
         It checks only the options' values if the workers may run elsewhere, or may have started.
         """
@@ -382,15 +396,15 @@ class ConnectorConfig:
             pools=planned_pools(parallel, self.rank_count) if nodes > 1 else (),
             kv_copies=kv_copies,
         )
-        self.backend.check_host(self.backend_options, site)
+        nodes_of_workers = worker_nodes(parallel) if has_workers else ()
+        check_backend(self.backend, self.backend_options, site, nodes_of_workers)
         if not has_workers:
-            return site
+            return
         if self.backend.pool_in_worker:
             self.socket_paths(KeySpace(bytes(NAMESPACE_BYTES)))  # They may be too long.
             check_private_directory(private_directory_of(self.socket_directory))
         if options.report_dir:
             check_private_directory(Path(options.report_dir), REPORTS)
-        return site
 
     def check_host_of_worker(self, parallel: Any) -> None:
         """Checks that the backend can run its pools on this host, if the engine spans several."""
@@ -402,11 +416,18 @@ class ConnectorConfig:
         if binds_workers(parallel):
             return  # This worker sees one NUMA node. Its host's command has checked all nodes.
         if self.backend.pool_in_worker and topology.is_first_on_host(rank):
-            host = topology.pool_of(rank).host
-            pools = tuple(one for one in topology.pools if one.host == host)
-            kv_copies = max(len(one.ranks) for one in pools)
-            site = HostSite(rank_count=self.rank_count, pools=pools, kv_copies=kv_copies)
-            self.backend.check_host(self.backend_options, site)
+            check_backend(self.backend, self.backend_options, self.site_of(rank))
+
+    def site_of(self, rank: int, engine_count: int = 1) -> HostSite:
+        """Describes a rank's host, once the topology is known."""
+        topology = self.topology
+        pools = tuple(one for one in topology.pools if one.host == topology.pool_of(rank).host)
+        return HostSite(
+            rank_count=self.rank_count,
+            engine_count=engine_count,
+            pools=pools,
+            kv_copies=max(len(one.ranks) for one in pools),
+        )
 
     @property
     def quarantine_ms(self) -> int:

@@ -7,12 +7,11 @@ Such a host has one memory for the GPU and the CPU, and may freeze when that run
 import logging
 from typing import Any, Final
 
-from umbp.backends.base import HostSite
-from umbp.backends.host import limits
 from umbp.connector.start.config import ConnectorConfig
-from umbp.connector.start.host_pools import new_pool_bytes
 from umbp.connector.vllm_compat import gpu_memory
 from umbp.errors import ConfigError
+from umbp.machine import limits
+from umbp.machine.machine import Machine
 from umbp.options import format_size
 
 logger = logging.getLogger(__name__)
@@ -31,12 +30,11 @@ def check_integrated_gpu(config: ConnectorConfig, vllm_config: Any, kv_cache_con
     topology, rank = config.topology, vllm_config.parallel_config.rank % config.rank_count
     if not topology.is_first_on_host(rank):
         return
-    pools = tuple(one for one in topology.pools if one.host == topology.pool_of(rank).host)
-    options, ranks = config.backend_options, sum(len(one.ranks) for one in pools)
-    pool_bytes = new_pool_bytes(options, HostSite(rank_count=config.rank_count, pools=pools))
-    if pool_bytes and (memory := limits.memory_limits()):
-        cache_bytes = gpu_memory.untaken_cache_bytes(kv_cache_config) * ranks
-        _require_room(memory, pool_bytes, cache_bytes)
+    options, site, machine = config.backend_options, config.site_of(rank), Machine.here()
+    pool_bytes = config.backend.footprint(options, site).new_bytes(machine.root)
+    if pool_bytes and machine.memory:
+        cache_bytes = gpu_memory.untaken_cache_bytes(kv_cache_config) * site.local_ranks
+        _require_room(machine.memory, pool_bytes, cache_bytes)
     if rank == 0 and not config.backend.has_disk(options):
         logger.warning("%s; %s", limits.NO_ROOM, USE_DISK)
 

@@ -10,9 +10,8 @@ from typing import Any
 
 from umbp.backends.base import Backend
 from umbp.backends.registry import find_backend
-from umbp.connector.start.bound_pools import warn_of_bound_workers
+from umbp.backends.servers import store_url
 from umbp.connector.start.config import ConnectorConfig
-from umbp.connector.start.host_pools import has_store
 from umbp.connector.start.support import (
     check_supported,
     refuse_random_hashes,
@@ -39,16 +38,16 @@ def check_engine(
     if kv_cache_config is not None and (why := why_states_are_wrong(vllm_config, kv_cache_config)):
         raise ConfigError(why)
     config = ConnectorConfig.from_vllm(vllm_config, find)
-    site = config.check_host(
+    config.check_host(
         vllm_config.parallel_config,
         has_started=kv_cache_config is not None,
         kv_copies=kv_copies or planned_copies(vllm_config),
     )
-    if site.has_workers:
-        warn_of_bound_workers(config.backend_options, site, vllm_config.parallel_config)
     name, is_lasting = config.options.backend, config.backend.is_lasting(config.backend_options)
     refuse_sleep_mode(vllm_config, name, config.backend, is_lasting=is_lasting)
-    is_shared = config.backend.pool_in_server or has_store(config.backend_options)
+    is_shared = config.backend.pool_in_server or bool(
+        store_url(config.backend, config.backend_options)
+    )
     refuse_random_hashes(vllm_config, is_shared=is_shared)
     refuse_weight_updates(vllm_config, name, is_shared=is_lasting)
     return config

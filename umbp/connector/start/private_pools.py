@@ -9,19 +9,17 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.backends.base import HostSite
+from umbp.backends.base import Backend, HostSite
 from umbp.backends.cache.disk.folder import usual_folder
-from umbp.backends.host import limits
-from umbp.backends.host.amd_driver import AmdDriver, amd_driver
 from umbp.backends.registry import find_backend
-from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.advice import PrivatePools, has_random_hashes
 from umbp.connector.start.config import ConnectorOptions, own_options, read_options
 from umbp.connector.vllm_compat.engine import may_change_weights
 from umbp.connector.vllm_compat.heads import planned_copies
 from umbp.errors import UmbpError
+from umbp.machine.amd_driver import AmdDriver
+from umbp.machine.machine import Machine
 
-_PRIVATE: Final = ("memory", "embedded")
 _SHARED: Final = "shared"
 _OF_EACH_ENGINE: Final = ("disk_capacity_bytes", "disk_write_bytes_per_s")
 
@@ -43,24 +41,23 @@ def private_pools(
     count, ranks = parallel.data_parallel_size_local, parallel.world_size
     if count <= 1:
         return None
-    options, _, own = read_options(raw, rank_count=ranks)
-    if options.backend not in _PRIVATE or not _may_share(vllm_config, options, environment):
-        return None
-    if not _is_ours():
+    options, backend, own = read_options(raw, rank_count=ranks)
+    is_private = _is_ours(backend) and not backend.pool_in_server
+    if not (is_private and _may_share(vllm_config, options, environment) and (shared := _shared())):
         return None
     given = own_options(raw, rank_count=ranks).options
-    kept = attrs.fields_dict(ConnectorOptions) | attrs.fields_dict(SharedOptions)
+    kept = attrs.fields_dict(ConnectorOptions) | attrs.fields_dict(shared.options_type)
     sizes = {name: getattr(own, name) for name in _OF_EACH_ENGINE if given.get(name) is not None}
-    sizes = {"capacity_bytes": own.share_bytes(ranks) * ranks, **sizes}
+    copies = kv_copies or planned_copies(vllm_config)
+    site = HostSite(rank_count=ranks, engine_count=count, kv_copies=copies)
+    total = backend.footprint(own, site).size_bytes
     changed = {
         "backend": _SHARED,
+        **({"capacity_bytes": _size(total)} if total else {}),
         **{name: _size(count * one) for name, one in sizes.items()},
     }
-    driver = driver or amd_driver(limits.memory_limits())
-    copies, total = kv_copies or planned_copies(vllm_config), count * sizes["capacity_bytes"]
-    counted = driver.of_shared_pool(
-        HostSite(rank_count=ranks, engine_count=count, kv_copies=copies)
-    )
+    driver = driver or Machine.here().driver
+    counted = driver.of_shared_pool(site)
     if is_capped := not driver.allows(total, counted):
         changed["capacity_bytes"] = _size(driver.capped(total, counted) >> 20 << 20)
     others = {name: one for name, one in given.items() if name in kept and name not in changed}
@@ -71,15 +68,20 @@ def private_pools(
     return PrivatePools(count, changed | others, removal, is_capped)
 
 
-def _is_ours() -> bool:
-    """Returns whether the backend named ``shared`` is umbp's own.
+def _is_ours(backend: type[Backend]) -> bool:
+    return backend.__module__.startswith("umbp.")
+
+
+def _shared() -> type[Backend] | None:
+    """Returns the backend named ``shared`` if it is umbp's own.
 
     Another package may own the name, and a fault of that package must not stop this engine.
     """
     try:
-        return find_backend(_SHARED).options_type is SharedOptions
+        backend = find_backend(_SHARED)
     except UmbpError:
-        return False
+        return None
+    return backend if _is_ours(backend) else None
 
 
 def _may_share(vllm_config: Any, options: ConnectorOptions, environment: Mapping[str, str]) -> bool:

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """How much of a GPU's memory vLLM takes, and when."""
 
+import re
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -31,6 +32,23 @@ def utilization(vllm_config: Any) -> float:
     cache = vllm_config.cache_config
     # Since 0.34, the flag's own value may be None.
     return float(getattr(cache, "resolved_gpu_memory_utilization", cache.gpu_memory_utilization))
+
+
+def share_of_gpu(vllm_config: Any, kv_cache_config: Any) -> float:
+    """Returns the part of a whole GPU's memory that a worker takes."""
+    share, cache = utilization(vllm_config), vllm_config.cache_config
+    if vllm_config.device_config.device_type != "cuda":
+        return share
+    import torch
+
+    index = torch.accelerator.current_device_index()
+    device = torch.cuda.get_device_properties(index)
+    if cache.kv_cache_memory_bytes or cache.num_gpu_blocks_override:  # vLLM then ignores its share.
+        taken_bytes = torch.cuda.memory_reserved(index) + untaken_cache_bytes(kv_cache_config)
+        share = taken_bytes / device.total_memory
+    # The name of a MIG device says how many of the GPU's seven slices it has.
+    found = re.search(r"MIG .*?(\d)g\.", device.name)
+    return float(share * (int(found[1]) / 7 if found else 1))
 
 
 def default_utilization(version: str, flags: Mapping[str, Any]) -> float:

@@ -2,6 +2,7 @@
 """The lifetime of umbp in a worker: registering the GPU KV cache, sleep, and shutdown."""
 
 import logging
+import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -18,7 +19,6 @@ from umbp.backends.base import (
 )
 from umbp.backends.copying.streams import sleeping_event
 from umbp.backends.disk_state import DiskState
-from umbp.backends.host.options import PoolOptions
 from umbp.backends.layered import SPAN_ALIGNMENT_BYTES
 from umbp.backends.lookup.local import tiers_in
 from umbp.backends.lookup.pins import PinServer, PinTable
@@ -56,6 +56,7 @@ from umbp.connector.worker.disk_speed import DiskSpeedWatch
 from umbp.connector.worker.side import WorkerSide
 from umbp.connector.worker.stages import LayerStages
 from umbp.keys import NAMESPACE_BYTES, KeySpace
+from umbp.machine.pool_size import Size
 from umbp.options import format_size
 from umbp.utils.threads import on_this_gpu
 
@@ -172,6 +173,7 @@ class WorkerParts:
             identity=identity,
             topology=self._config.topology,
             instance=self._config.instance(self._keyspace),
+            chosen_size=self._chosen_size(),
         )
 
     def _open_layers(
@@ -211,7 +213,7 @@ class WorkerParts:
         summary = f"umbp {umbp.__version__}: {self._config.options.backend}"
         topology, ranks = self._config.topology, self._config.rank_count
         sizes = PoolSizes.of_ranks(self._layouts, topology, self._vllm_config, kv_cache_config)
-        if capacity_bytes := sum(self._capacities[one.ranks[0]] for one in topology.pools):
+        if capacity_bytes := self._capacity_bytes:
             hosts = f" of {topology.host_count} hosts" if topology.host_count > 1 else ""
             room = sizes.room(capacity_bytes, "tokens of this model")
             summary += (
@@ -231,16 +233,27 @@ class WorkerParts:
             self._vllm_config, keeps_policy=self._config.options.keep_load_failure_policy
         )
         advice = start_line_advice(self._config, self._vllm_config)
+        if chosen := self._chosen_size():
+            advice = f"; the size is {chosen.reason}{advice}"
         return f"{summary}, {loads}, {'recompute' if recomputes else 'error'} on failure{advice}"
 
+    @property
+    def _capacity_bytes(self) -> int:
+        return sum(self._capacities[one.ranks[0]] for one in self._config.topology.pools)
+
+    def _chosen_size(self) -> Size | None:
+        """Returns the size that umbp has chosen, or that of the running server in its place."""
+        chosen, found = self._config.chosen_size, self._capacity_bytes
+        if chosen and found and self._config.backend.pool_in_server:
+            is_own = math.isclose(chosen.size_bytes, found, rel_tol=0.01)
+            return chosen if is_own else Size(found, "that of the running server")
+        return chosen
+
     def _describe_host(self) -> str:
-        options, topology = self._config.backend_options, self._config.topology
-        if not isinstance(options, PoolOptions):
-            return ""
-        pools = [one for one in topology.pools if one.host == topology.pool_of(self._rank).host]
-        # Not their real sizes, which a backend rounds to whole blocks or pages.
-        size_bytes, rank_count = options.bytes_of(pools), sum(len(one.ranks) for one in pools)
-        return options.describe_host(size_bytes, rank_count, host_engines(self._vllm_config))
+        config = self._config
+        site = config.site_of(self._rank, host_engines(self._vllm_config))
+        # Not the pools' real sizes, which a backend rounds to whole blocks or pages.
+        return config.backend.footprint(config.backend_options, site).total
 
     def _warn_of_small_pool(self, capacity_bytes: int, kv_cache_config: Any) -> None:
         """Warns if the pool will hold little more than copies of the GPU KV cache.

@@ -7,9 +7,9 @@ from typing import Final
 
 import attrs
 
-from umbp.backends.host.gpu_pauses import Evicted, read_evicted
-from umbp.backends.host.rocm import is_rocm
 from umbp.errors import BackendUnavailable
+from umbp.machine.gpu_pauses import Evicted, read_evicted
+from umbp.machine.rocm import is_rocm
 from umbp.utils.timeouts import bounded_call
 
 logger = logging.getLogger(__name__)

@@ -6,23 +6,23 @@ import re
 from pathlib import Path
 from types import SimpleNamespace
 
-import attrs
 import pytest
 import torch
 import yaml
 from doctor_findings import assert_found, found
 from fake_host import NO_GPU, healthy_host
+from numa_hosts import config_of
 from shared_rig import Host
 
 from umbp.backends.base import HostSite
-from umbp.backends.host import limits
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.cli.main import main
-from umbp.connector.start.config import ConnectorConfig, read_options
+from umbp.connector.start.config import check_backend, read_options
 from umbp.connector.start.host_pools import start_line_advice, warn_of_gpu_tables
 from umbp.connector.vllm_compat.heads import planned_copies
 from umbp.doctor.host import Probed
 from umbp.errors import ConfigError
+from umbp.machine import limits
 from umbp.utils.values import parse_size
 
 GIB = 1 << 30
@@ -40,10 +40,9 @@ def host(tmp_path, monkeypatch):
     host.write("proc/meminfo", f"MemTotal: {3 * 10**12 >> 10} kB\nMemAvailable: {2600 << 20} kB")
     host.torch = Probed(NO_GPU | {"hip": "7.2", "devices": 8})
     monkeypatch.setattr(torch.version, "hip", "7.2")
-    monkeypatch.setattr("umbp.backends.host.amd_driver._ROOT", tmp_path)
-    for module in ("limits", "options"):
-        monkeypatch.setattr(f"umbp.backends.host.{module}.memory_limits", lambda: read(tmp_path))
-    monkeypatch.setattr("umbp.backends.shared.default_servers", list)
+    monkeypatch.setattr("umbp.machine.amd_driver._ROOT", tmp_path)
+    monkeypatch.setattr(limits, "memory_limits", lambda: read(tmp_path))
+    monkeypatch.setattr("umbp.backends.sharing.checks.default_servers", list)
     return host
 
 
@@ -58,7 +57,7 @@ def lift(host):
 
 def check(raw, **site):
     _, backend, options = read_options(raw)
-    backend.check_host(options, HostSite(**{"rank_count": 1} | site))
+    check_backend(backend, options, HostSite(**{"rank_count": 1} | site))
 
 
 def advised(text):
@@ -172,12 +171,12 @@ def engine(ranks=8, context_ranks=1, *, use_mla=True, heads=64):
 
 
 def test_the_engine_warns_of_page_tables_on_the_gpus(host, caplog):
-    options = read_options(SHARED | {"capacity_bytes": 256 * GIB})[2]
+    raw = SHARED | {"capacity_bytes": 256 * GIB}
     assert planned_copies(engine(use_mla=False, heads=2)) == 4
-    warn_of_gpu_tables(options, engine(context_ranks=8))
-    warn_of_gpu_tables(attrs.evolve(options, use_hugepages=True), engine())
+    warn_of_gpu_tables(config_of(raw), engine(context_ranks=8))
+    warn_of_gpu_tables(config_of(raw | {"use_hugepages": True}), engine())
     assert not caplog.text
-    warn_of_gpu_tables(options, engine())
+    warn_of_gpu_tables(config_of(raw), engine())
     assert "up to 4 GiB on each GPU" in caplog.text
 
 
@@ -197,7 +196,7 @@ def test_a_large_pool_of_any_backend_is_advised_huge_pages(host, monkeypatch, ra
 
     def advice(size, **more):
         given = raw | {"capacity_bytes": size} | more
-        config = ConnectorConfig(*read_options(given), 1, 0, "engine", host.root)
+        config = config_of(given)
         said = start_line_advice(config, engine(1)), found("huge pages", host, given)[1]
         return ["pause the GPUs" in one and "hugepages" in one for one in said]
 

@@ -23,10 +23,10 @@ from numa_hosts import (
     use,
 )
 
-from umbp.backends.host import huge_pages, pci
-from umbp.backends.host.limits import MemoryLimits, memory_limits
 from umbp.cli.main import main
 from umbp.errors import ConfigError
+from umbp.machine import huge_pages, pci
+from umbp.machine.limits import MemoryLimits, memory_limits
 from umbp.utils.values import parse_size
 
 SHARED = {"backend": "shared"}

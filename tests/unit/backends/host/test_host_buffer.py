@@ -70,7 +70,7 @@ def runtime(monkeypatch):
     fake = FakeRuntime()
     monkeypatch.setattr(torch.cuda, "cudart", lambda: fake)
     monkeypatch.setattr(torch.cuda, "device", lambda index: contextlib.nullcontext())
-    monkeypatch.setattr("umbp.backends.host.limits.PIECE_BYTES", 12 << 20)
+    monkeypatch.setattr("umbp.machine.limits.PIECE_BYTES", 12 << 20)
     monkeypatch.setattr("umbp.backends.copying.page_locks._RETRY_PAUSES_S", (0,))
     return fake
 

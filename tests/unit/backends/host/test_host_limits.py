@@ -3,7 +3,7 @@
 
 import pytest
 
-from umbp.backends.host.limits import MemoryLimits, memory_limits
+from umbp.machine.limits import MemoryLimits, memory_limits
 
 GIB = 1 << 30
 

@@ -6,9 +6,9 @@ from doctor_findings import assert_found, found
 from fake_host import healthy_host
 
 from umbp.backends.base import HostSite
-from umbp.backends.host import limits
-from umbp.connector.start.config import read_options
+from umbp.connector.start.config import check_backend, read_options
 from umbp.errors import ConfigError
+from umbp.machine import limits
 
 PAGES = "hugepages/hugepages-2048kB"
 NODES = "sys/devices/system/node"
@@ -22,11 +22,9 @@ def host(tmp_path, monkeypatch):
     for place, pages in (("sys/kernel/mm", 20480), *((f"{NODES}/node{n}", 10240) for n in (0, 1))):
         for kind in ("nr", "free"):
             host.write(f"{place}/{PAGES}/{kind}_hugepages", pages)
-    monkeypatch.setattr("umbp.backends.host.huge_pages._ROOT", tmp_path)
-    for module in ("limits", "options"):
-        monkeypatch.setattr(f"umbp.backends.host.{module}.memory_limits", lambda: read(tmp_path))
-    monkeypatch.setattr("umbp.backends.shared.default_servers", list)
-    monkeypatch.setattr("umbp.doctor.memory.has_default_server", bool)
+    monkeypatch.setattr("umbp.machine.huge_pages._ROOT", tmp_path)
+    monkeypatch.setattr(limits, "memory_limits", lambda: read(tmp_path))
+    monkeypatch.setattr("umbp.backends.sharing.checks.default_servers", list)
     return host
 
 
@@ -63,14 +61,14 @@ def test_both_know_what_keeps_a_pool_from_its_pages(host, backend, files, words)
     _, chosen, options = read_options(raw)
     if words:
         with pytest.raises(ConfigError, match=words):
-            chosen.check_host(options, HostSite(rank_count=1))
+            check_backend(chosen, options, HostSite(rank_count=1))
     else:
-        chosen.check_host(options, HostSite(rank_count=1))
+        check_backend(chosen, options, HostSite(rank_count=1))
 
 
 def test_a_preferred_node_with_too_few_pages_is_only_a_warning(host, caplog):
     raw = {"capacity_bytes": 30 * GIB, "use_hugepages": True, "numa_node": 0}
     assert_found(found("huge pages", host, raw), "warn", "10240 of the 15360", "node0")
     _, chosen, options = read_options(raw)
-    chosen.check_host(options, HostSite(rank_count=1))
+    check_backend(chosen, options, HostSite(rank_count=1))
     assert "10240 of the 15360" in caplog.text

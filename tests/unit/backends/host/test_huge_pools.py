@@ -15,7 +15,7 @@ from umbp.backends.base import HostSite
 from umbp.backends.host import huge_file
 from umbp.backends.shared import SharedPoolBackend
 from umbp.cli.main import main
-from umbp.connector.start.config import read_options
+from umbp.connector.start.config import check_backend, read_options
 from umbp.errors import ConfigError
 
 pytestmark = pytest.mark.privileged
@@ -36,7 +36,7 @@ def host():
 
 def check(raw, **site):
     _, backend, options = read_options(raw)
-    backend.check_host(options, HostSite(**{"rank_count": 1} | site))
+    check_backend(backend, options, HostSite(**{"rank_count": 1} | site))
 
 
 @pytest.mark.parametrize("can_populate", [True, False])
@@ -147,5 +147,5 @@ def test_a_page_that_linux_refuses_after_the_reservation_is_an_error(host, monke
 
 def test_an_engine_says_that_a_running_server_has_normal_pages(host, caplog):
     host.serve()
-    SharedPoolBackend.check_host(host.options(None, **HUGE), HostSite(rank_count=1))
+    check_backend(SharedPoolBackend, host.options(None, **HUGE), HostSite(rank_count=1))
     assert "the flag --use-hugepages" in caplog.text

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Engines, servers and the doctor know bindings, memory.high, and limits that count huge pages."""
 
+import attrs
 import pytest
 from doctor_findings import assert_found, found
 from fake_host import GIB, NO_GPU, healthy_host
@@ -15,13 +16,16 @@ from numa_hosts import (
     use,
 )
 
-from umbp.backends.host import huge_file, huge_pages
-from umbp.backends.host.limits import memory_limits
+from umbp.backends.base import HostSite
+from umbp.backends.host import huge_file
 from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.cli.main import main
 from umbp.doctor.host import Probed
 from umbp.errors import ConfigError
+from umbp.machine import checks, huge_pages
+from umbp.machine.limits import memory_limits
+from umbp.machine.machine import Machine
 
 WITH_OWN_PAGES = pytest.mark.parametrize("pool", list(BACKENDS)[:4], indirect=True)
 HUGE = {"use_hugepages": True}
@@ -32,7 +36,6 @@ REFUSAL = "the system refuses NUMA policies", "give the container the capability
 def host(tmp_path, monkeypatch):
     """Has four nodes, on each of which 480 GiB are available."""
     monkeypatch.setattr("umbp.backends.mori.options.MoriBackend.check_available", lambda: None)
-    monkeypatch.setattr("umbp.backends.mori.master.small_pages._ROOT", tmp_path)
     host = use(healthy_host(tmp_path), monkeypatch)
     add_nodes(host, dict.fromkeys(range(4), 500))
     return host
@@ -165,7 +168,8 @@ def test_the_limit_stops_a_server_at_once_but_no_engine_that_may_join_one(host):
     add_huge_pages(host, 320)
     set_container_limit(host, 9)
     settings, address = PoolSettings(capacity_bytes=320 * GIB, **HUGE), Address(host.root / "a")
-    assert settings.check_host(may_run=True) == []
+    pools = attrs.evolve(settings.footprint(HostSite(rank_count=1)), may_run=True)
+    checks.require(pools, Machine.here())
     settings.write(address)  # A server would wait for the last one's memory.
     with pytest.raises(ConfigError, match="memory_hugetlb_accounting"):
         settings.wait_for_memory(address)

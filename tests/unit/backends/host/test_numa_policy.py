@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from umbp.backends.host import numa_policy
 from umbp.backends.host.buffer import open_buffer
+from umbp.machine import numa_policy
 from umbp.utils.threads import DaemonExecutor
 
 CALLS = {

@@ -3,7 +3,7 @@
 
 import pytest
 
-from umbp.backends.host.gpu_pauses import Evicted, read_evicted
+from umbp.machine.gpu_pauses import Evicted, read_evicted
 
 HOST, CONTAINER = "pid:[4026531836]", "pid:[4026532713]"
 

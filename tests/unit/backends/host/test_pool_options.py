@@ -10,9 +10,13 @@ from hypothesis import strategies as st
 from worker_sites import SITE
 
 from umbp.backends.base import HostSite
-from umbp.backends.host.limits import MemoryLimits
 from umbp.backends.host.options import DEFAULT_TOTAL_CAPACITY_BYTES, PoolOptions
+from umbp.backends.memory import MemoryBackend, MemoryOptions
+from umbp.connector.start.config import check_backend
 from umbp.errors import ConfigError
+from umbp.machine import checks
+from umbp.machine.limits import MemoryLimits
+from umbp.machine.machine import Machine
 from umbp.options import parse_options
 
 PLENTY = MemoryLimits(total_bytes=1 << 50, available_bytes=1 << 50)
@@ -63,13 +67,13 @@ def test_both_capacities_are_refused():
         ),
         (
             {"capacity_bytes": 800 << 20},
-            "option capacity_bytes is 800 MiB on each of 2 ranks, but 512 MiB are available; set "
-            "it to at most 192 MiB",
+            "option capacity_bytes is 800 MiB, which makes 1.5 GiB on this host (2 ranks with 800 "
+            "MiB each), but 512 MiB are available; set it to at most 192 MiB",
         ),
         (
             {"capacity_bytes": 1 << 30},
-            "option capacity_bytes is 1 GiB on each of 2 ranks, but this machine has 1.9 GiB in "
-            "all; set it to at most 192 MiB",
+            "option capacity_bytes is 1 GiB, which makes 2 GiB on this host (2 ranks with 1 GiB "
+            "each), but this machine has 1.9 GiB in all; set it to at most 192 MiB",
         ),
     ],
 )
@@ -122,18 +126,24 @@ def test_a_size_without_its_unit_is_refused():
     ("total_gib", "engines", "message"),
     [
         (800, 1, "800 GiB, but 200 GiB are available; set it to at most 150 GiB"),
-        (100, 4, "100 GiB on each of 4 data-parallel engines, but 200 GiB .* at most 37.5 GiB"),
+        (100, 4, "100 GiB, which makes 400 GiB .*4 engines.*, but 200 GiB .* at most 37.5 GiB"),
     ],
 )
 def test_all_pools_of_a_host_together_must_fit_into_free_memory(
     monkeypatch, total_gib, engines, message
 ):
     limits = MemoryLimits(total_bytes=2 << 40, available_bytes=200 << 30)
-    monkeypatch.setattr("umbp.backends.host.options.memory_limits", lambda: limits)
+    monkeypatch.setattr("umbp.machine.limits.memory_limits", lambda: limits)
     site = HostSite(rank_count=8, engine_count=engines)
     options = PoolOptions(total_capacity_bytes=total_gib << 30)
     with pytest.raises(ConfigError, match=message):
-        options.check_host(site)
-    PoolOptions(total_capacity_bytes=(200 << 30) // engines).check_host(site)
+        checks.require(options.footprint(site), Machine.here())
+    checks.require(
+        PoolOptions(total_capacity_bytes=(200 << 30) // engines).footprint(site), Machine.here()
+    )
     # Once the workers run, the memory that they have taken is no longer free.
-    options.check_host(HostSite(rank_count=8, has_workers=False))
+    check_backend(
+        MemoryBackend,
+        MemoryOptions(total_capacity_bytes=total_gib << 30),
+        HostSite(rank_count=8, has_workers=False),
+    )

@@ -75,7 +75,7 @@ def test_a_pool_stays_pageable_if_every_size_is_refused(gpu, caplog, backend, er
 
 
 def test_no_piece_stays_locked_in_a_pageable_pool(gpu, monkeypatch):
-    monkeypatch.setattr("umbp.backends.host.limits.PIECE_BYTES", SIZE // 2)
+    monkeypatch.setattr("umbp.machine.limits.PIECE_BYTES", SIZE // 2)
     gpu.refuse = lambda _: NOT_SUPPORTED * len(gpu.page_locked)
     assert page_locks.is_pageable(pool := buffer.open_buffer(SIZE, **ON_A_GPU))
     assert (len(pool), gpu.page_locked) == (SIZE, {})

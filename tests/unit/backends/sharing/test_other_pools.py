@@ -7,12 +7,13 @@ import socket
 
 import pytest
 
-from umbp.backends.host import limits
+from umbp.backends.shared import SharedPoolBackend
 from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.identity.hiding import hidden
 from umbp.connector.identity.namespace import digest
 from umbp.connector.identity.other_pools import OwnPool
 from umbp.errors import ConfigError
+from umbp.machine import limits
 
 GIB = 1 << 30
 MANIFEST = {
@@ -36,7 +37,11 @@ def start(host, caplog, monkeypatch):
         manifest = MANIFEST | dict(changes)
         address = options.address_for(digest(manifest))
         caplog.clear()
-        pool = OwnPool(options, digest(manifest), hidden(manifest))
+        pool = OwnPool(
+            SharedPoolBackend.place_of(options, digest(manifest)),
+            digest(manifest),
+            hidden(manifest),
+        )
         pool.check_memory()
         if pool.is_new:
             address.make_private()

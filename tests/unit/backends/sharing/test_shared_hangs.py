@@ -15,9 +15,9 @@ from shared_rig import has_ended, stopped
 from waiting import PATIENCE_S, until
 
 from umbp.backends.sharing import hangs, probe
+from umbp.backends.sharing.checks import check_server
 from umbp.backends.sharing.options import SharedOptions
-from umbp.doctor import shared_pool
-from umbp.doctor.finding import Level
+from umbp.machine.finding import Level
 
 pytestmark = pytest.mark.slow
 
@@ -37,7 +37,7 @@ def two_ranks(host, options):
 def doctor(options, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(probe, "ANSWER_S", 1.0)
-        return shared_pool.server(options)
+        return check_server(options)
 
 
 def patch_pools(host, monkeypatch, code):
@@ -100,7 +100,7 @@ def test_a_long_start_a_stalled_disk_and_a_paused_host_end_no_server(host, monke
             pause.enter_context(stopped(process.pid))
         time.sleep(HUNG_S + 1)
     until(lambda: ranks[1].has_server)
-    assert shared_pool.server(host.options(None)).level is Level.OK
+    assert check_server(host.options(None)).level is Level.OK
     assert ranks[1].restore(prompt(1, rank=1)) == 16
     assert server.poll() is None
 
@@ -127,7 +127,7 @@ def test_the_doctor_names_the_process_that_is_stopped(host, monkeypatch):
         with stopped(process.pid):
             finding = doctor(options, monkeypatch)
         assert (finding.level, f"process {process.pid}" in finding.what) == (Level.FAIL, True)
-    assert shared_pool.server(options).level is Level.OK
+    assert check_server(options).level is Level.OK
 
 
 def test_an_endless_loop_is_a_hang():

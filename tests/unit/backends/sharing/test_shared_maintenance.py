@@ -249,9 +249,9 @@ def test_engines_get_the_log_of_a_pools_process(host, caplog):
 
 
 def test_a_disk_may_be_larger_than_its_volume_but_needs_its_path(host):
-    assert not PoolSettings(capacity_bytes=1 << 20, **host.disk((1 << 60) // BLOCK)).check_host()
+    assert not PoolSettings(capacity_bytes=1 << 20, **host.disk((1 << 60) // BLOCK)).check_tiers()
     with pytest.raises(ConfigError, match="does not exist"):
-        PoolSettings(capacity_bytes=1 << 20, disk_path="/no/kv").check_host()
+        PoolSettings(capacity_bytes=1 << 20, disk_path="/no/kv").check_tiers()
 
 
 @pytest.mark.parametrize("rate", [None, "1GiB"])

@@ -12,12 +12,13 @@ from disk_rig import BLOCK, prompt
 from waiting import PATIENCE_S
 
 from umbp.backends.base import HostSite
-from umbp.backends.host import limits
 from umbp.backends.shared import SharedPoolBackend
 from umbp.backends.sharing.options import SharedOptions
 from umbp.backends.sharing.server import PoolServer
 from umbp.cli.main import main
+from umbp.connector.start.config import check_backend
 from umbp.errors import ConfigError
+from umbp.machine import limits
 from umbp.options import parse_options
 
 AT = "unix:///run/umbp/pool"
@@ -42,7 +43,7 @@ EIGHT_ENGINES = HostSite(rank_count=1, engine_count=8)
 def test_a_wrong_option_gets_its_cure_even_where_no_worker_runs(raw, problem):
     def check():
         (options,) = parse_options(raw, SharedOptions)
-        SharedPoolBackend.check_host(options, HostSite(rank_count=1, has_workers=False))
+        check_backend(SharedPoolBackend, options, HostSite(rank_count=1, has_workers=False))
 
     with pytest.raises(ConfigError, match=problem):
         check()
@@ -53,7 +54,7 @@ def test_the_capacity_counts_once_for_a_host_and_not_again_while_its_server_runs
 
     def check(total, available):
         monkeypatch.setattr(limits, "memory_limits", lambda: limits.MemoryLimits(total, available))
-        SharedPoolBackend.check_host(options, EIGHT_ENGINES)
+        check_backend(SharedPoolBackend, options, EIGHT_ENGINES)
 
     check(100 * BLOCK, 64 * BLOCK)
     with pytest.raises(ConfigError, match="is 1 MiB, but 64 KiB are available; set it to at most"):
@@ -66,7 +67,9 @@ def test_the_capacity_counts_once_for_a_host_and_not_again_while_its_server_runs
 
 
 def test_an_engine_says_why_its_server_cannot_start(host, monkeypatch):
-    with pytest.raises(ConfigError, match=r"^option capacity_bytes is 1024 TiB, but .* available"):
+    with pytest.raises(
+        ConfigError, match=r"^option capacity_bytes is 1024 TiB, but this machine has"
+    ):
         host.rank(host.options((1 << 50) // BLOCK))
     monkeypatch.setattr(sys, "executable", "/no/python")
     with pytest.raises(ConfigError, match=r"no server has started .* ends with: .*/no/python"):

@@ -19,11 +19,11 @@ from umbp.backends.cache.disk import mounts
 from umbp.backends.cache.disk.folder import own_folder
 from umbp.backends.epoch_file import read_table
 from umbp.backends.memory import MemoryBackend, MemoryOptions
+from umbp.backends.sharing.checks import check_server
 from umbp.backends.sharing.options import SharedOptions
 from umbp.backends.sharing.server import PoolServer
-from umbp.doctor import shared_pool
-from umbp.doctor.finding import Level
 from umbp.errors import BackendError
+from umbp.machine.finding import Level
 
 
 class Volume:
@@ -91,7 +91,7 @@ def test_a_server_that_starts_without_its_volume_refuses_resets_and_copies_them_
     with away(volume, how):
         assert_reaches_engines_and_fails(source, epoch_of(host))
         assert "is off" in host.serve(**volume.disk).start_line
-        assert shared_pool.server(host.options(None)).level is Level.WARN
+        assert check_server(host.options(None)).level is Level.WARN
         assert_reaches_engines_and_fails(source, epoch_of(host))
         assert how == "read-only" or not list(volume.point.iterdir())
     until(lambda: volume.saved_epoch() == source.current() != ended)

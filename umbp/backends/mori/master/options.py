@@ -5,12 +5,14 @@ from typing import Final
 
 import attrs
 
+from umbp.backends.base import Footprint, HostSite
 from umbp.backends.host.options import PoolOptions, dedup_option
 from umbp.backends.mori.master.address import PORT_MAX, MasterAddress, parse_master_address
 from umbp.backends.mori.options import (
     log_level_option,
     put_retries_option,
     unused_device_staging_option,
+    with_mori_pages,
 )
 from umbp.errors import ConfigError
 from umbp.options import REQUIRED, format_size, option
@@ -107,6 +109,11 @@ class DistributedOptions(PoolOptions):
                 "has no effect without option io_engine_host; set io_engine_host, or remove "
                 "ranged_scratch_bytes"
             )
+
+    def footprint(self, site: HostSite) -> Footprint:
+        pools = with_mori_pages(super().footprint(site), use_hugepages=self.use_hugepages)
+        uses_rdma = bool(self.io_engine_host)
+        return attrs.evolve(pools, buffer_bytes=self.transfer_bytes(), uses_rdma=uses_rdma)
 
     def transfer_bytes(self) -> int:
         """Returns the size of a rank's buffers for exchanging objects with other nodes."""

@@ -12,7 +12,6 @@ from umbp.backends.mori.options import (
 )
 from umbp.backends.mori.server.address import ServerAddress, parse_address
 from umbp.backends.mori.server.facts import ServerFacts
-from umbp.errors import ConfigError
 from umbp.options import format_size, option
 
 
@@ -27,7 +26,8 @@ class StandaloneOptions:
     )
     auto_start: bool = option(
         False,
-        help="Start a server with capacity_bytes if none is running. It outlives the engine.",
+        help="Start a server if none is running. It outlives the engine. Without capacity_bytes, "
+        "umbp chooses its size as for total_capacity_bytes.",
     )
     capacity_bytes: int | None = option(
         None,
@@ -61,8 +61,6 @@ class StandaloneOptions:
 
     def __attrs_post_init__(self) -> None:
         self.server_address()
-        if self.auto_start and self.capacity_bytes is None:
-            raise ConfigError("option auto_start is true and needs option capacity_bytes; set it")
 
     def server_address(self) -> ServerAddress:
         """Returns the server's address."""

@@ -22,8 +22,6 @@ from typing import Final
 
 import attrs
 
-from umbp.backends.host import huge_pages
-from umbp.backends.host.limits import memory_limits
 from umbp.backends.host.servers import detached
 from umbp.backends.lookup.sockets import lock_file
 from umbp.backends.mori.checksums import CHECKSUM_ROOM_BYTES
@@ -50,6 +48,8 @@ from umbp.backends.mori.server import facts, watch
 from umbp.backends.mori.server.address import ServerAddress, how_to_start
 from umbp.backends.mori.variables import program_environment
 from umbp.errors import BackendUnavailable, ConfigError
+from umbp.machine import huge_pages
+from umbp.machine.limits import memory_limits
 from umbp.options import format_size
 from umbp.utils.timeouts import wait_until_solved
 

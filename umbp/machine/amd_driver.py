@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from umbp.backends.host import rocm
-from umbp.backends.host.limits import MemoryLimits
-from umbp.backends.records import HostSite
+from umbp.machine import rocm
+from umbp.machine.limits import MemoryLimits
+from umbp.machine.site import HostSite
 from umbp.options import format_size
 
 LIFT_LIMIT: Final = "boot the host with amdgpu.no_system_mem_limit=1"

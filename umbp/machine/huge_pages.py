@@ -8,9 +8,9 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from umbp.backends.host import cgroups, numa
-from umbp.backends.host.limits import memory_limits
 from umbp.errors import ConfigError
+from umbp.machine import cgroups, numa
+from umbp.machine.limits import memory_limits
 from umbp.options import format_size, option
 from umbp.utils.shell import shell_word
 
@@ -56,8 +56,8 @@ def shortage(needed: int, root: Path | None = None, *, may_have_them: bool = Fal
             where = f"NUMA node {', '.join(map(str, nodes))}, to which this process is bound"
             cure = how_to_add_huge_pages(needed - free, nodes[0], root)
             return f"{begin} {free} are free on {where}; {cure}"
-    rooms = (limit - (0 if may_have_them else used) for limit, used in _group_limits(root))
-    if (room := max(min(rooms, default=needed), 0)) < needed:
+    left = (limit - (0 if may_have_them else used) for limit, used in _group_limits(root))
+    if (room := max(min(left, default=needed), 0)) < needed:
         more = format_size((needed - room) * PAGE_BYTES, round_up=True)
         return (
             f"{begin} the container may take {room}; raise its limit by {more}: hugepages-2Mi in "
@@ -65,6 +65,20 @@ def shortage(needed: int, root: Path | None = None, *, may_have_them: bool = Fal
         )
     # A server that runs already may be in another container.
     return "" if may_have_them else shortage_of_memory(needed, root)
+
+
+def rooms(node: int | None, root: Path) -> tuple[int, list[int]]:
+    """Returns how many pages this process can get of the host, and what its cgroups allow."""
+    free = [free_huge_pages(None, root), free_huge_pages(node, root)]
+    if nodes := _usable_nodes(root):
+        free.append(sum(free_huge_pages(one, root) for one in nodes))
+    return max(min(free), 0), [max(limit - used, 0) for limit, used in _group_limits(root)]
+
+
+def memory_limits_that_count(root: Path) -> list[cgroups.GroupLimit]:
+    """Returns the hard and the soft limit of the container, if huge pages count against them."""
+    found = (cgroups.hard_limit(root), cgroups.high_limit(root))
+    return list(filter(None, found)) if cgroups.counts_huge_pages(root) else []
 
 
 def memory_limit(root: Path | None = None) -> cgroups.GroupLimit | None:

@@ -5,6 +5,7 @@ Source of the device ids: detect-self-hosted.h, nv-pci.c and README.md of NVIDIA
 open-gpu-kernel-modules.
 """
 
+import os
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -16,6 +17,8 @@ _COHERENT: Final = (range(0x2340, 0x2380), range(0x2940, 0x2980), range(0x31C0, 
 """The GPUs of GH200, GB200 and GB300."""
 _INTEGRATED: Final = (0x2E12, 0x2B00)
 """The GPUs of DGX Spark and of Jetson Thor."""
+_PARTITIONS: Final = {"DPX": 2, "TPX": 3, "QPX": 4, "CPX": 8}
+"""Into how many devices each mode of AMD's driver splits a GPU."""
 
 
 class Gpu(NamedTuple):
@@ -24,6 +27,7 @@ class Gpu(NamedTuple):
     vendor: int
     device: int
     node: int | None
+    partitions: int = 1
 
     @property
     def is_nvidia(self) -> bool:
@@ -45,8 +49,26 @@ def gpus_on_bus(root: Path) -> list[Gpu]:
         vendor = _number(folder / "vendor")
         if vendor in (_AMD, _NVIDIA) and _number(folder / "class") >> 8 in _CLASSES:
             node = _number(folder / "numa_node")
-            gpus.append(Gpu(vendor, _number(folder / "device"), node if node >= 0 else None))
+            parts = _PARTITIONS.get(_text(folder / "current_compute_partition").strip(), 1)
+            gpus.append(Gpu(vendor, _number(folder / "device"), node if node >= 0 else None, parts))
     return gpus
+
+
+def count_gpus(root: Path, *, is_rocm: bool) -> int:
+    """Counts the host's devices of AMD or of NVIDIA, also those of other containers."""
+    return sum(gpu.partitions for gpu in gpus_on_bus(root) if gpu.is_nvidia != is_rocm)
+
+
+def count_usable_gpus(root: Path, *, is_rocm: bool) -> int:
+    """Counts the devices that this process's container or control group may open."""
+    files = root.glob("dev/dri/renderD*" if is_rocm else "dev/nvidia[0-9]*")
+    return sum(os.access(file, os.R_OK | os.W_OK) for file in files)
+
+
+def rdma_card_of(vendor: int, root: Path) -> str:
+    """Returns the name of the first RDMA card of this PCI vendor, or ""."""
+    cards = sorted(root.glob("sys/class/infiniband/*"))
+    return next((one.name for one in cards if _number(one / "device/vendor") == vendor), "")
 
 
 def has_integrated_gpu(root: Path) -> bool:
@@ -63,6 +85,13 @@ def has_integrated_gpu(root: Path) -> bool:
 def _number(path: Path) -> int:
     """Reads a number from a file of sysfs. Returns -1 if it is unknown, as Linux does."""
     try:
-        return int(path.read_text(), 0)
-    except (OSError, ValueError):
+        return int(_text(path), 0)
+    except ValueError:
         return -1
+
+
+def _text(path: Path) -> str:
+    try:
+        return path.read_text()
+    except OSError:
+        return ""

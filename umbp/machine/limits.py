@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from umbp.backends.host import cgroups, numa, pci
+from umbp.machine import cgroups, numa, pci
 from umbp.options import format_size
 
 PIECE_BYTES: Final = 16 << 30
@@ -29,7 +29,7 @@ NO_ROOM: Final = (
 )
 
 _TIGHT_PERCENT: Final = 80
-_INTEGRATED_PARTS: Final = 16
+INTEGRATED_PARTS: Final = 16
 """Beside an integrated GPU, umbp advises at most the host's memory divided by this number."""
 _FREEABLE: Final = ("MemFree:", "Active(file):", "Inactive(file):", "SReclaimable:")
 _IN_MEMORY: Final = ("tmpfs", "ramfs", "devtmpfs", "rootfs")
@@ -44,6 +44,7 @@ class Ceiling(NamedTuple):
         what: Describes the limit in the warning, with ``{}`` for the available size.
         binding: The nodes of ``numactl --membind``, if that is the limit. A pool with another
             ``numa_node`` escapes it.
+        is_of_group: Whether it limits a control group, and not the use of some NUMA nodes.
     """
 
     available_bytes: int
@@ -51,6 +52,7 @@ class Ceiling(NamedTuple):
     cure: str
     counts_huge_pages: bool = False
     binding: frozenset[int] | None = None
+    is_of_group: bool = False
 
 
 @attrs.frozen
@@ -97,7 +99,7 @@ class MemoryLimits:
         """
         rooms = (one.available_bytes for one in self.ceilings)
         most = advised(min(self.available_bytes, self.total_bytes, *rooms))
-        return min(most, self.host_bytes // _INTEGRATED_PARTS) if self.has_integrated_gpu else most
+        return min(most, self.host_bytes // INTEGRATED_PARTS) if self.has_integrated_gpu else most
 
     def after_gpu_takes(self, size_bytes: int) -> "MemoryLimits":
         """Returns the limits that remain after an integrated GPU has taken ``size_bytes``.
@@ -214,6 +216,7 @@ def _ceilings(root: Path, nodes: numa.Nodes, available_bytes: int) -> Iterator[C
             "group",
             "raise that limit, which is MemoryHigh in systemd",
             counts_huge_pages=cgroups.counts_huge_pages(root),
+            is_of_group=True,
         )
     who, cure, binding = "the cpuset of this process", "allow more nodes", None
     if nodes.allowed != nodes.usable:

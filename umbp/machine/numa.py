@@ -15,7 +15,7 @@ from typing import Final
 
 import attrs
 
-from umbp.backends.host.pci import gpus_on_bus
+from umbp.machine.pci import gpus_on_bus
 
 FOLDER: Final = "sys/devices/system/node"
 

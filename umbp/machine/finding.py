@@ -20,12 +20,15 @@ class Level(enum.Enum):
 
 @attrs.frozen
 class Finding:
-    """One line of the report. ``advice`` tells the user what to do, and may be empty."""
+    """A line of the doctor or the log. ``advice`` tells the user what to do, and may be empty."""
 
     level: Level
     what: str
     advice: str = ""
     subject: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.what}; {self.advice}" if self.advice else self.what
 
 
 ok: Final = functools.partial(Finding, Level.OK)
