@@ -46,6 +46,9 @@ def example(pattern, page=PAGE):
     text = text.replace("Qwen/Qwen3-8B", "HuggingFaceTB/SmolLM2-135M-Instruct")
     # On a busy machine, a lookup must not time out.
     text = re.sub(r'"(total_)?capacity', r'"lookup_timeout_ms": 10000, \g<0>', text)
+    if "kv_connector_extra_config" not in text:
+        extra = '"kv_connector_extra_config": {"lookup_timeout_ms": 10000}, '
+        text = text.replace('"kv_role"', f'{extra}"kv_role"')
     return re.sub(r'"\d+[GT]iB"', '"256MiB"', text)
 
 

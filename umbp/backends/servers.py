@@ -2,12 +2,9 @@
 """What the engine and the doctor ask a backend that has a server or a master."""
 
 import contextlib
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from umbp.machine.finding import Finding
-
-if TYPE_CHECKING:
-    from umbp.backends.base import Backend
 
 
 @runtime_checkable
@@ -44,13 +41,13 @@ class HasServerTiers(Protocol):
         """
 
 
-def pool_settings(backend: "type[Backend]", options: Any, *, may_have_ended: bool = True) -> Any:
+def pool_settings(backend: object, options: Any, *, may_have_ended: bool = True) -> Any:
     """Returns what has the settings of the pool, its disk and its store, or None if unknown."""
     if isinstance(backend, HasServerTiers):
         return backend.server_settings(options, may_have_ended=may_have_ended)
     return options
 
 
-def store_url(backend: "type[Backend]", options: Any) -> str:
+def store_url(backend: object, options: Any) -> str:
     """Returns the URL of the store below a pool, or ""."""
     return getattr(pool_settings(backend, options), "store_url", None) or ""

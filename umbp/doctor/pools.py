@@ -55,6 +55,7 @@ def chosen_size(host: Host, plan: EnginePlan) -> Size | None:
         share=utilization_of(host, plan),
         gpu_bytes=torch.get("gpu_bytes", 0),
         is_integrated=is_integrated,
+        may_sleep=plan.file.is_on("enable-sleep-mode", False),
     )
     most = most_size(pools, machine_of(host, plan), use)
     return choose_size(most, most.size_bytes + 1, 0, plan.rank_count)

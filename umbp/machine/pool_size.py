@@ -50,6 +50,7 @@ class DeviceUse:
         gpu_bytes: The size of that memory, or 0 if it is unknown.
         is_integrated: Whether that GPU has no memory of its own.
         untaken_bytes: The host memory that its KV cache has yet to take.
+        may_sleep: Whether the engine has vLLM's sleep mode.
     """
 
     is_gpu: bool = True
@@ -57,6 +58,7 @@ class DeviceUse:
     gpu_bytes: int = 0
     is_integrated: bool = False
     untaken_bytes: int = 0
+    may_sleep: bool = False
 
 
 class _Share(NamedTuple):
@@ -69,6 +71,10 @@ class _Share(NamedTuple):
         whole = f"the {format_size(size_bytes)} {what}"
         reason = whole if self.fraction == 1 else f"{float(self.fraction):.1%} of {whole}{self.why}"
         return Size(int(size_bytes * self.fraction), reason)
+
+    def beside_sleep(self) -> "_Share":
+        """A sleeping engine moves its weights into host memory, and a trainer then takes more."""
+        return _Share(self.fraction / 4, f"{self.why}, and a quarter of that for sleep mode")
 
 
 def choose_size(most: Size, cache_bytes: int, block_bytes: int, rank_count: int) -> Size:
@@ -87,6 +93,8 @@ def choose_size(most: Size, cache_bytes: int, block_bytes: int, rank_count: int)
 def most_size(pools: Footprint, machine: Machine, use: DeviceUse) -> Size:
     """Returns the largest pool that the host can give each of the engines of ``pools``."""
     of_host, of_group = _shares(pools, machine, use)
+    if use.may_sleep:
+        of_host, of_group = of_host.beside_sleep(), of_group.beside_sleep()
     rooms = list(_huge_rooms(pools, machine, of_host, of_group))
     if not (rooms and min(rooms).size_bytes):
         pools = attrs.evolve(pools, use_hugepages=False)

@@ -39,6 +39,7 @@ from umbp.backends.sharing.settings import PoolSettings
 from umbp.connector.connector import UMBPConnector
 from umbp.connector.start.config import read_options
 from umbp.connector.vllm_compat.groups import planned_block_bytes
+from umbp.doctor.config_file import ConfigFile
 from umbp.doctor.host import Probed
 from umbp.machine import gpu_checks
 from umbp.machine.machine import Machine
@@ -191,6 +192,13 @@ def test_memory_high_and_a_cpuset_count(host):
 def test_grace_does_not_count_the_memory_of_its_gpus(host, build, size_gib):
     build(host)
     assert gib(cache_gib=170) == size_gib
+
+
+def test_sleep_mode_leaves_room_for_the_weights_and_a_trainer(host):
+    h200s(host, 1024, 1000)
+    assert gib(use=DeviceUse(may_sleep=True), rank_count=8) == 187.5
+    file = ConfigFile({}, {"enable-sleep-mode": True})
+    assert_found(found("host memory", host, file, ranks=8), "ok", "up to 187.5 GiB", "sleep mode")
 
 
 def test_a_laptop_keeps_half_of_what_is_available(host):

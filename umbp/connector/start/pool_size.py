@@ -62,4 +62,5 @@ def _device_use(vllm_config: Any, kv_cache_config: Any) -> DeviceUse:
         gpu_bytes=gpu_memory.total_bytes() or 0,
         is_integrated=is_integrated,
         untaken_bytes=untaken_bytes * is_integrated,
+        may_sleep=vllm_config.model_config.enable_sleep_mode,
     )
