@@ -43,7 +43,7 @@ def test_configurations_are_found() -> None:
 def test_every_configuration_that_a_page_shows_is_taken(place: str, config: dict[str, Any]) -> None:
     options = config.get("kv_connector_extra_config", {})
     if config["kv_connector"] == "MultiConnector":
-        options = options["connectors"][0].get("kv_connector_extra_config", {})
+        options = options["connectors"][0]["kv_connector_extra_config"]
     read_options(options)
 
 
@@ -53,7 +53,7 @@ def test_the_recipe_for_amd_reserves_its_pool_and_stays_within_the_drivers_limit
     (command,) = re.findall(r"vllm serve (.*?}')", recipe.replace("\\\n", ""), re.S)
     flags = dict(itertools.pairwise(shlex.split(command)))
     config = json.loads(flags["--kv-transfer-config"])
-    options, _, pool = read_options(config.get("kv_connector_extra_config", {}))
+    options, _, pool = read_options(config["kv_connector_extra_config"])
     (pages,) = re.findall(r"echo (\d+) .*2048kB/nr_hugepages", recipe)
     ranks, size = int(flags["--tensor-parallel-size"]), pool.total_capacity_bytes
     assert (options.backend, pool.use_hugepages, size) == ("memory", True, int(pages) << 21)
@@ -66,7 +66,7 @@ def test_the_recipe_for_amd_reserves_its_pool_and_stays_within_the_drivers_limit
 def test_the_recipe_for_ray_gives_a_configuration_that_is_taken() -> None:
     (application,) = yaml.safe_load((ROOT / "deploy/ray-serve.yaml").read_text())["applications"]
     (model,) = application["args"]["llm_configs"]
-    read_options(model["engine_kwargs"]["kv_transfer_config"].get("kv_connector_extra_config", {}))
+    read_options(model["engine_kwargs"]["kv_transfer_config"]["kv_connector_extra_config"])
 
 
 def test_no_page_shows_a_block_of_bare_options() -> None:
