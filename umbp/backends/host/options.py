@@ -150,21 +150,19 @@ class PoolOptions:
         All pools of the worker's host together must not be larger than its memory. This pool must
         also fit into the memory that is available now.
         """
-        size_bytes, machine = (
-            self.bytes_of([site.pool]),
-            attrs.evolve(Machine.here(), memory=memory_limits()),
-        )
-        on_host, own = (
-            self.footprint(
-                HostSite(rank_count=site.rank_count, pools=pools, kv_copies=len(site.pool.ranks))
+
+        def footprint(*pools: PoolSite) -> Footprint:
+            copies = len(site.pool.ranks)
+            return self.footprint(
+                HostSite(rank_count=site.rank_count, pools=pools, kv_copies=copies)
             )
-            for pools in (site.pools_on_host, (site.pool,))
-        )
+
+        own, machine = footprint(site.pool), attrs.evolve(Machine.here(), memory=memory_limits())
         # Other ranks may have taken their memory or their huge pages already.
-        on_host = attrs.evolve(on_host, huge_page_count=own.huge_page_count)
+        on_host = attrs.evolve(footprint(*site.pools_on_host), huge_page_count=own.huge_page_count)
         for problem in check_room(on_host, machine, own.size_bytes):
             raise ConfigError(str(problem))
-        return size_bytes
+        return self.bytes_of([site.pool])
 
     def bytes_of(self, pools: Sequence[PoolSite]) -> int:
         """Returns the capacity of some pools together."""
