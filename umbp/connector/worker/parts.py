@@ -243,8 +243,8 @@ class WorkerParts:
 
     def _chosen_size(self) -> Size | None:
         """Returns the size that umbp has chosen, or that of the running server in its place."""
-        chosen, found = self._config.chosen_size, self._capacity_bytes
-        if chosen and found and self._config.backend.pool_in_server:
+        chosen = self._config.chosen_size
+        if chosen and self._config.backend.pool_in_server and (found := self._capacity_bytes):
             is_own = math.isclose(chosen.size_bytes, found, rel_tol=0.01)
             return chosen if is_own else Size(found, "that of the running server")
         return chosen
