@@ -21,6 +21,9 @@ REQUEST_BLOCKS_MIN: Final = 128
 """The blocks of a large log are joined while the average request keeps this many. A hit loses half
 a block on average, so this costs at most 0.4 % of the tokens."""
 
+_SAMPLED_ENTRIES: Final = 1000
+"""How many requests are searched for hashes under an unknown name."""
+
 
 class Entries:
     """``prompts`` has the requests in lines of vLLM, and ``entries`` all others."""
@@ -73,6 +76,8 @@ class Entries:
         keys = chained(hashes, record.scope)
         rest = line.session_id, record.request_id(), record.delay(), record.model()
         entry = LogEntry(number, line.timestamp, line.input_length, output_tokens, keys, *rest)
+        if not keys and len(self.entries) < _SAMPLED_ENTRIES:
+            self._doubt_unread_hashes(record, line.input_length)
         if not keys and (found := record.messages()):
             # Another name may be that of an adapter.
             add_pieces(entry, found[0], scope=((entry.model or "").casefold(), found[1]))
@@ -87,6 +92,16 @@ class Entries:
         self._opened.append(record.opened)
         self.uncounted.observe(line.input_length, record.uncounted())
         return entry
+
+    def _doubt_unread_hashes(self, record: Record, prompt_tokens: int) -> None:
+        if self._fields.chosen.keys() & {"hashes", "session", "messages"}:
+            return
+        for name in record.unread_hashes(prompt_tokens):
+            self._notes.warn_of_misreading(
+                f"did not read the field {name!r}, which looks like the hashes of blocks; if it "
+                "has them, name it with --hashes-field, and otherwise give --session-field or "
+                "--messages-field"
+            )
 
     def check_fields(self) -> None:
         """Raises ``BadLog`` if the whole log lacks a field for a replay."""

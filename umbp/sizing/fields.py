@@ -31,7 +31,7 @@ NAMES: Final = {
         *("generated_tokens", "response_tokens", "tokens_completion", "usage_details.output"),
     ),
     "session": ("session_id", "session", "conversation_id", "conversation", "conv_id", "chat_id"),
-    "hashes": ("hash_ids", "block_hashes", "prefix_block_hashes"),
+    "hashes": ("hash_ids", "block_hashes", "prefix_block_hashes", "input_sequence_hashes"),
     "messages": ("messages",),
 }
 """Usual names of each field. The first is umbp's own. The flag ``--KEY-field`` names another."""
@@ -40,6 +40,8 @@ _LISTS: Final = ("cached", "replica")
 """The flags of these fields take several names."""
 _SHORT_NAMES: Final = {"time": "t", "input": "in", "output": "out", "hashes": "hash_ids"}
 """The names in traces of agents. They count only together, because each alone says too little."""
+_ARRIVAL_OF_DYNAMO: Final = "request_received_ms"
+"""The ``timestamp`` of its traces is that of a request's end."""
 _BAILIAN_MARKER: Final = "parent_chat_id"
 """The traces of Alibaba's Bailian have this field. They count seconds, as those of agents do."""
 _REQUEST_IDS: Final = (
@@ -257,7 +259,8 @@ class Fields:
             return [names.index(_SHORT_NAMES[field])]
         if field == "time":
             # A request has several times, and any of them will do.
-            return next(filter(None, (_matches(names, [name]) for name in NAMES[field])), [])[:1]
+            usual = (_matches(names, [name]) for name in (_ARRIVAL_OF_DYNAMO, *NAMES[field]))
+            return next(filter(None, usual), [])[:1]
         names = ["" if gen_ai.is_partial_count(name) else name for name in names]
         usual = _matches(names, NAMES[field][:1]) or _matches(names, NAMES[field])
         usual = [at for at in usual if not _SUM.search(names[at])] or usual

@@ -2,6 +2,7 @@
 """Gets back the lines that a program wrote, however they were compressed, encoded or wrapped."""
 
 import contextlib
+import glob
 import io
 import itertools
 import json
@@ -110,7 +111,9 @@ def _parquet_lines(path: Path) -> Iterator[str]:
         raise BadLog("is a Parquet file, which needs DuckDB; run pip install duckdb") from None
     with duckdb.connect(config={"threads": 1, "autoinstall_known_extensions": False}) as database:
         name = os.path.realpath(os.path.expanduser(path), strict=True)
-        rows = database.execute("select to_json(t) from read_parquet(?) t", [name])
+        # DuckDB takes a name for a pattern, and folders such as "day=1" for columns.
+        query = 'select to_json("a row") from read_parquet(?, hive_partitioning = false) "a row"'
+        rows = database.execute(query, [glob.escape(name)])
         while row := rows.fetchone():
             yield row[0]
 

@@ -23,9 +23,11 @@ _NOT_IN_PROMPT: Final = ("cache_control", "type")
 
 def is_medium(part: Any) -> bool:
     """Returns whether a part of a message is an image, a video or a sound."""
-    return isinstance(part, dict) and any(
-        kind in str(part.get("type") or list(part)) for kind in _MEDIA
-    )
+    if not isinstance(part, dict):
+        return False
+    # OpenAI's SDK writes "audio": null into each answer.
+    named = str(part.get("type") or [name for name, value in part.items() if value])
+    return any(kind in named for kind in _MEDIA)
 
 
 def add_pieces(entry: LogEntry, messages: Sequence[Any], scope: object) -> None:
@@ -40,7 +42,7 @@ def add_pieces(entry: LogEntry, messages: Sequence[Any], scope: object) -> None:
 def _texts(value: Any, depth: int = 16) -> Iterator[str]:
     """Yields the same for a text as for a list with one part, and in any order of the keys."""
     if is_medium(value):
-        parts = {name: one for name, one in value.items() if name not in _NOT_IN_PROMPT}
+        parts = {name: one for name, one in value.items() if one and name not in _NOT_IN_PROMPT}
         yield f"{digest(parts):016x}" * (_MEDIUM_CHARS // 16)
     elif isinstance(value, dict) and depth:
         for name in sorted(value.keys() - _NOT_IN_PROMPT, key=str):

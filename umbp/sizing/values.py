@@ -30,6 +30,9 @@ _NOTHING: Final = re.compile(
 """What logs write if there is no value."""
 _ROUNDED_ID: Final = re.compile(r"\d([.,]\d{1,6})?[eE]\+\d\d")
 _HASH: Final = re.compile(r"""[^\s,;|'"\[\]{}()]+""")
+_SHORT_HASH: Final = re.compile(r"-?[\w+/=-]+")
+_LONG_HASH: Final = re.compile(r"-?(0x)?[\da-f]{8,}", re.IGNORECASE)
+_BLOCK_TOKENS_MAX: Final = 1024
 
 
 class Line(msgspec.Struct):
@@ -87,6 +90,14 @@ class Record:
     def uncounted(self) -> dict[str, int]:
         """Returns the numbers that may be cached tokens, and that ``line`` does not add."""
         return self._counts(self.columns.may_be_cached)
+
+    def unread_hashes(self, prompt_tokens: int) -> list[str]:
+        """Returns the fields that look like a hash for each block of the prompt."""
+        return [
+            name
+            for name, value in zip(self.columns.names, self.values, strict=False)
+            if _are_like_hashes(name, value, prompt_tokens)
+        ]
 
     def _counts(self, positions: Sequence[int]) -> dict[str, int]:
         found = {}
@@ -243,6 +254,21 @@ def session_id(value: Any) -> str | None:
             f"the session id {text} was rounded, so conversations look equal; export ids as text"
         )
     return unicodedata.normalize("NFC", text.removesuffix(".0") if type(value) is float else text)
+
+
+def _are_like_hashes(name: str, value: Any, prompt_tokens: int) -> bool:
+    try:
+        items = (_hashes(value) or []) if isinstance(value, list | str) else []
+    except BadLine:
+        return False
+    # Token ids are more than that, and the ids of a few documents are fewer.
+    if not max(2, prompt_tokens / _BLOCK_TOKENS_MAX) <= len(items) <= prompt_tokens / 2:
+        return False
+    words = list(map(str, items))
+    if re.search("hash(?!tag)", name, re.IGNORECASE):
+        return all(map(_SHORT_HASH.fullmatch, words))
+    # Times are long numbers, too, but they rise.
+    return len(words) > 3 and all(map(_LONG_HASH.fullmatch, words)) and words != sorted(words)
 
 
 def _hashes(value: Any) -> list[int | str] | None:

@@ -29,6 +29,8 @@ from request_logs import (
 from umbp import sizing
 from umbp.errors import ConfigError
 from umbp.sizing import lines, reader
+from umbp.sizing.log import LogEntry
+from umbp.sizing.messages import add_pieces
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -357,3 +359,54 @@ def test_points_that_may_mark_thousands_are_refused_only_if_the_order_depends_on
     assert read(log("0", "1.250", "12.500")).span_s == 12.5
     with pytest.raises(ConfigError, match="points mark thousands"):
         read(log("29", "870", "1.003"))
+
+
+@pytest.mark.parametrize("name", ["log[1].parquet", "log?.parquet", "*.parquet", "t=5/a.parquet"])
+def test_the_name_of_a_parquet_file_is_no_pattern_and_any_column_is_allowed(tmp_path, name):
+    duckdb = pytest.importorskip("duckdb", reason="it comes with the extra parquet")
+    (tmp_path / "rows.json").write_text(json_lines(), encoding="utf-8")
+    rows = duckdb.sql(f"select *, 1 as t from '{tmp_path}/rows.json'")
+    rows.limit(1).write_parquet(str(tmp_path / "log1.parquet"))
+    rows.write_parquet(str(tmp_path / "whole"))
+    (tmp_path / name).parent.mkdir(exist_ok=True)
+    assert replayed(sizing.read_log((tmp_path / "whole").rename(tmp_path / name))) == REPLAYED
+
+
+@pytest.mark.parametrize("empty", [None, [], {}, ""])
+def test_an_empty_key_makes_no_message_a_medium(empty):
+    def pieces(**more):
+        entry = LogEntry(1, 0, 1, 1, b"", None, None, None, None)
+        add_pieces(entry, [{"role": "assistant", "content": "words", **more}], None)
+        return entry.keys, entry.chars
+
+    assert pieces(audio=empty, images=empty) == pieces() != pieces(audio={"id": "a"})
+
+
+def test_a_trace_of_dynamo_is_read_by_its_hashes_and_its_arrivals(read):
+    def event(at, row):
+        replay = {"input_length": row["input_length"], "input_sequence_hashes": row["hash_ids"]}
+        request = {"output_tokens": row["output_length"], "replay": replay}
+        request["request_received_ms"] = 1_796_288_400_000 + 1000 * at
+        return {"timestamp": 99 - at, "event": {"session_id": "one", "request": request}}
+
+    log = read(json_lines([event(*one) for one in enumerate(hashed_rows())]))
+    assert (replayed(log), log.notes.may_be_misread) == (REPLAYED_PROMPTS, False)
+
+
+@pytest.mark.parametrize("write", [json_lines, lambda rows: table(rows, "\t")])
+@pytest.mark.parametrize(
+    ("name", "values", "is_doubtful"),
+    [
+        ("kv_hashes", list(range(8)), True),
+        ("chunks", [(7**30 * at) % 2**64 for at in range(1, 9)], True),
+        ("keys", [f"{(7**40 * at) % 2**96:024x}" for at in range(1, 9)], True),
+        ("token_times", [1_796_288_400_000 + at for at in range(8)], False),
+        ("prompt_ids", list(range(512)), False),
+        ("image_hashes", ["0123456789abcdef"], False),
+        ("question", "what does the hash of a block say", False),
+    ],
+)
+def test_unread_hashes_make_the_result_doubtful(read, write, name, values, is_doubtful):
+    rows = [row | {"input_length": 512 + at, name: values} for at, row in enumerate(ROWS)]
+    doubts = read(write(rows)).notes.misreadings
+    assert any(name in one and "--hashes-field" in one for one in doubts) == is_doubtful
