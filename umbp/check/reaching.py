@@ -3,12 +3,17 @@
 
 import asyncio
 import os
+import re
+from typing import Final
 from urllib.parse import urlsplit
 
 import aiohttp
 
 from umbp.check.client import ServerError
 from umbp.errors import ConfigError
+
+_ROUTE: Final = re.compile(r"(/metrics|/v1(/chat|/models)?|(/v1)?(/chat)?/completions)$")
+"""One of vLLM's routes. What comes before it is the server's root path, whatever its name."""
 
 
 def root_url(given: str) -> str:
@@ -24,9 +29,7 @@ def root_url(given: str) -> str:
         is_usable = False
     if not is_usable:
         raise ConfigError(f"{given!r} is not the URL of a server; {example}")
-    path = parts.path.rstrip("/")
-    for route in ("/metrics", "/completions", "/chat", "/models", "/v1"):
-        path = path.removesuffix(route)
+    path = _ROUTE.sub("", parts.path.rstrip("/"))
     return f"{parts.scheme}://{parts.netloc}{path}"
 
 

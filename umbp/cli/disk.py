@@ -33,6 +33,7 @@ def disk(
 
     if namespace == "":  # As from a variable that is not set.
         raise ConfigError("--namespace is empty; name a namespace, or leave the flag out")
+    stores.refuse_server_url(directory, "DIR")
     name, path = namespace or "", Path(directory)
     url = stores.find_store(directory, "DIR")
     # A folder that has both a disk and a store stands for the disk.

@@ -3,6 +3,7 @@
 
 import asyncio
 import contextlib
+import datetime
 import email.utils
 import time
 from collections.abc import Sequence
@@ -74,5 +75,7 @@ async def _page(session: aiohttp.ClientSession, url: str) -> Page:
                 raise ServerError(f"/metrics is longer than {PAGE_BYTES >> 20} MiB")
         time_s = time.time()
         with contextlib.suppress(ValueError, OverflowError):
-            time_s = email.utils.parsedate_to_datetime(response.headers.get("Date", "")).timestamp()
+            date = email.utils.parsedate_to_datetime(response.headers.get("Date", ""))
+            # Every date of HTTP is in UTC, also if it names no zone.
+            time_s = date.replace(tzinfo=date.tzinfo or datetime.timezone.utc).timestamp()
         return Page(url, body.decode(errors="replace"), time_s)

@@ -32,7 +32,7 @@ from umbp.errors import BackendError, ConfigError
 from umbp.options import format_size
 from umbp.stored.holders import Holder, holders_of
 from umbp.stored.removal import remove
-from umbp.stored.stores import Store, find_store
+from umbp.stored.stores import Store, find_store, refuse_server_url
 from umbp.utils.console import say
 from umbp.utils.shell import shell_word
 from umbp.utils.timeouts import bounded_call, wait_until_solved
@@ -63,6 +63,7 @@ def reset(given: str) -> int:
 
     Returns 1 if KV from before may still be served, now or after a restart.
     """
+    refuse_server_url(given, "POOL")
     run = _Reset()
     path = Path(os.path.abspath(os.path.expanduser(given.removeprefix(SCHEME))))
     if not given:

@@ -2,6 +2,8 @@
 """Shows, resets and deletes the KV in a store, for ``umbp disk`` and ``umbp reset``."""
 
 import itertools
+import os
+import re
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -81,6 +83,17 @@ class _Stored:
             "is_current": self.is_current,
             "engines": self.engines,
         }
+
+
+def refuse_server_url(given: str, name: str) -> None:
+    """Raises ``ConfigError`` for the URL of a server, which would pass for an empty folder."""
+    if re.match(r"(?i)(?!(unix|file|s3):)\w+://|[^/]+:\d+(/|$)", given) and not os.path.exists(
+        given
+    ):
+        raise ConfigError(
+            f"{name} looks like the URL of a server, which this command cannot reach; run it on "
+            "the engine's host, and name the value of an option, such as disk_path or store_url"
+        )
 
 
 def find_store(given: str, name: str) -> StoreUrl | None:

@@ -16,6 +16,7 @@ from cli_calls import usage_error
 from ports import free_port
 
 from umbp.backends.records import DISK_IS_STORE, DISK_READ_RATE
+from umbp.check.reaching import root_url
 from umbp.cli import status as command
 from umbp.cli.main import main
 from umbp.connector.reporting.faults import LATELY_S, Fault
@@ -137,6 +138,26 @@ def test_each_form_of_a_url_names_the_same_engine(serve, status, ending):
     found = status(url.removeprefix("http://") + ending, url)
     assert [one["name"] for one in found["engines"]] == [url]
     assert not found["unread"]
+
+
+@pytest.mark.parametrize("root", ["/chat", "/models", "/v1", "/metrics", "/a/completions"])
+def test_a_root_path_may_be_named_like_a_route(root):
+    for route in ("/metrics", "/v1", "/v1/models", "/v1/chat/completions/"):
+        assert root_url(f"gateway{root}{route}") == f"http://gateway{root}"
+
+
+@pytest.mark.parametrize("zone", [" GMT", " -0000", " +0000", ""])
+def test_a_date_without_a_zone_is_in_utc(serve, monkeypatch, zone):
+    date = email.utils.formatdate(NOW_S, usegmt=True).removesuffix(" GMT") + zone
+    monkeypatch.setattr(Handler, "date_time_string", lambda *_: date)
+    try:
+        with monkeypatch.context() as patch:
+            patch.setenv("TZ", "PST8")
+            time.tzset()
+            (found,) = pages.fetch_pages(serve(""), "", 30)
+    finally:
+        time.tzset()
+    assert found.time_s == NOW_S
 
 
 def test_engines_are_summed_and_one_that_differs_is_named(serve, status):

@@ -272,3 +272,11 @@ def test_without_a_name_it_resets_all_pools_at_default_addresses(host, reset):
             True,
             False,
         ]
+
+
+@pytest.mark.parametrize("command", ["reset", "disk"])
+@pytest.mark.parametrize("url", ["http://vllm:8000", "HTTPS://me:hush@vllm/v1", "localhost:8000"])
+def test_the_url_of_a_server_is_not_said_to_have_no_kv(capsys, command, url):
+    assert main([command, url]) == 2
+    said = "".join(capsys.readouterr())
+    assert ("URL of a server" in said, "no KV" in said, "hush" in said) == (True, False, False)
