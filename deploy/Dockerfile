@@ -3,11 +3,11 @@
 #
 # vLLM's official image with umbp, and its extra for an S3 store. Build it in the project's folder:
 #
-#     docker build -f deploy/Dockerfile -t vllm-umbp:0.36.0 .
+#     docker build -f deploy/Dockerfile -t vllm-umbp:0.18.0-vllm0.36.0 .
 #
 # For AMD GPUs:
 #
-#     docker build -f deploy/Dockerfile -t vllm-umbp:0.36.0-rocm \
+#     docker build -f deploy/Dockerfile -t vllm-umbp:0.18.0-vllm0.36.0-rocm \
 #         --build-arg VLLM_IMAGE=vllm/vllm-openai-rocm:v0.36.0 .
 #
 # The backends memory and shared need nothing else. The others need MORI, which has no wheel for the

@@ -39,14 +39,14 @@ spec:
       initContainers:
         # Only root can make a folder in a hostPath.
         - name: folder
-          image: vllm-umbp:0.36.0
+          image: vllm-umbp:0.18.0-vllm0.36.0
           command: [install, --directory, --owner=2000, --mode=0700, /run/umbp/qwen3-8b]
           securityContext: {runAsUser: 0}
           volumeMounts:
             - {name: sockets, mountPath: /run/umbp}
       containers:
         - name: pool
-          image: vllm-umbp:0.36.0
+          image: vllm-umbp:0.18.0-vllm0.36.0
           command: [umbp, serve, shared]
           args:
             - --address=unix:///run/umbp/qwen3-8b/pool.sock

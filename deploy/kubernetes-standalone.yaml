@@ -42,7 +42,7 @@ spec:
       terminationGracePeriodSeconds: 30
       containers:
         - name: pool
-          image: vllm-umbp:0.36.0-rocm
+          image: vllm-umbp:0.18.0-vllm0.36.0-rocm
           command: [umbp, serve, standalone]
           args:
             - --address=unix:///run/umbp/pool/server.grpc.sock

@@ -47,7 +47,7 @@ spec:
         supplementalGroups: []
       containers:
         - name: vllm
-          image: vllm-umbp:0.36.0
+          image: vllm-umbp:0.18.0-vllm0.36.0
           securityContext:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}

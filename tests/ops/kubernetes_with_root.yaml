@@ -23,7 +23,7 @@ spec:
       terminationGracePeriodSeconds: 60
       containers:
         - name: vllm
-          image: vllm-umbp:0.36.0
+          image: vllm-umbp:0.18.0-vllm0.36.0
           command: [vllm, serve, Qwen/Qwen3-8B]
           args:
             - --port=8000

@@ -21,6 +21,7 @@ from manifests import changed, with_disk
 from prometheus_rig import alert_cases
 from typer.main import get_command
 
+import umbp
 from umbp.backends.mori.server.address import parse_address
 from umbp.backends.sharing.address import parse_address as parse_shared_address
 from umbp.cli.main import app
@@ -173,6 +174,11 @@ def test_a_step_builds_every_image():
     for text in (DOCKERFILE, "".join(page.read_text() for page in ROOT.glob("docs/*.md"))):
         built = set(re.findall(r"docker build .*-t (\S+)", text))
         assert {one["image"] for pod in pods() for one in pod["containers"]} == built
+
+
+def test_each_tag_has_umbp_s_version_so_that_an_upgrade_replaces_the_pods():
+    tags = {one["image"].partition(":")[2] for pod in pods() for one in pod["containers"]}
+    assert {tag.partition("-")[0] for tag in tags} == {umbp.__version__}
 
 
 def test_each_service_reaches_its_own_engines_and_not_those_of_a_copy():
