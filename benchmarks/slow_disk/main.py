@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from benchmarks.common.results import note, report_missed, save
 from benchmarks.slow_disk import engine
-from umbp.cli.random_model import make_model
+from umbp.demo.random_model import make_model
 
 MODEL: Final = {
     "architectures": ["LlamaForCausalLM"],

@@ -21,7 +21,7 @@ from benchmarks.common.measure import origin
 from benchmarks.common.results import note, report_missed, save
 from benchmarks.trainer import engine
 from benchmarks.trainer.engine import Case, Sample
-from umbp.cli.random_model import make_model
+from umbp.demo.random_model import make_model
 
 DEEP: Final = {
     "architectures": ["LlamaForCausalLM"],

@@ -4,7 +4,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from umbp.cli.random_model import (
+from umbp.demo.random_model import (
     QWEN_NEXT,
     constant_weight,
     make_model,

@@ -80,7 +80,7 @@ def write_model(family, folder):
     import torch
     import transformers
 
-    from umbp.cli.random_model import weight_deviation
+    from umbp.demo.random_model import weight_deviation
 
     names = SPECIAL + [chr(code) for code in range(32, 160 - len(SPECIAL))]
     plain = tokenizers.Tokenizer(

@@ -27,7 +27,7 @@ from soak.engines.processes import START_S, Processes  # noqa: E402
 from soak.engines.session import wait_for  # noqa: E402
 
 from lab.releases import vllm_is_before  # noqa: E402
-from umbp.cli.random_model import make_model  # noqa: E402
+from umbp.demo.random_model import make_model  # noqa: E402
 
 SMALL_POOL = "small pool"
 BLOCKS = 64

@@ -6,7 +6,7 @@ import random
 
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-from umbp.cli.random_model import make_model
+from umbp.demo.random_model import make_model
 
 BLOCK_TOKENS = 32
 SPECIAL = ["<unk>", "<s>", "</s>"]

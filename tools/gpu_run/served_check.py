@@ -19,8 +19,8 @@ from rich.console import Console
 
 from benchmarks.serve.models import PLAIN, models
 from benchmarks.serve.servers import VLLM
-from umbp.cli.random_model import make_model
 from umbp.demo.chat_model import MODEL, fetch_model
+from umbp.demo.random_model import make_model
 from umbp.errors import ConfigError
 
 _CONNECTOR: Final = {

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import attrs
 
 from umbp.check.text import ACCESS_CODE, QUESTION
-from umbp.cli.random_model import QWEN_NEXT, make_model
 from umbp.demo import engine
 from umbp.demo.chat_model import MODEL, fetch_model
 from umbp.demo.engine_log import cache_directory
 from umbp.demo.prompt import fit_prompt
+from umbp.demo.random_model import QWEN_NEXT, make_model
 from umbp.errors import ConfigError
 from umbp.utils.console import step
 

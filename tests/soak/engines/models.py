@@ -11,7 +11,7 @@ import tiny_models
 from hybrids import QWEN
 
 from lab.releases import hybrid_may_run_ahead
-from umbp.cli.random_model import make_model
+from umbp.demo.random_model import make_model
 
 MAX_TOKENS: Final = 1024
 BATCH: Final = 4
