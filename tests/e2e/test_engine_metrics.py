@@ -40,7 +40,7 @@ def exposed(engine: Engine) -> dict[str, float]:
 
 def counted(found: dict[str, float]) -> dict[str, float]:
     """Leaves out times, weights, gauges of the pool, and the epoch, which is random."""
-    left_out = ("_sum{", "_per_second{", "size_verdict{", "pool_", "umbp_epoch{")
+    left_out = ("_sum{", "_per_second{", "size_verdict{", "pool_", "umbp_epoch{", "_info{")
     return {
         name.removeprefix("umbp_"): value
         for name, value in found.items()

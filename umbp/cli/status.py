@@ -41,10 +41,10 @@ def status(
 ) -> int:
     """Show whether umbp helps running servers, whether the pool is large enough, and any fault.
 
-    This reads only /metrics, of at most 32 MiB, and sums all engines. Under Ray, give each node's
-    port for metrics. The time saved is what the restored tokens would have taken at the engine's
-    highest prefill speed. Exit status 0: no fault in the last 5 minutes; 1: a fault, or a server
-    that tells nothing; 2: no server tells anything.
+    This reads only /metrics, of at most 32 MiB. It sums all engines, and marks those that stand
+    out. Under Ray, give each node's port for metrics. The time saved is what the restored tokens
+    would have taken at the engine's highest prefill speed. Exit status 0: no fault in the last 5
+    minutes; 1: a fault, or a server that tells nothing; 2: no server tells anything.
     """
     import attrs
 

@@ -37,6 +37,7 @@ from umbp.connector.reporting.stats import UMBPStats
 from umbp.connector.reports import SchedulerReports, WorkerReports
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.setup import (
+    describe_engine,
     open_reports,
     open_scheduler_side,
     open_worker_parts,
@@ -341,6 +342,9 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             disk_tokens=self._disk_tokens,
             identity=self._identity,
         )
+        engine = self._config, self._identity.keyspace, self._kv_cache_config
+        described = describe_engine(*engine, self.scheduler_side.core.limits)
+        self._reports.describe(kv_cache_manager, *described)
         self._patches.callback(self._reports.log.close)
         if self._idle_steps.is_due:  # This is a server, and its statistics are on.
             self._reports.log.start(envs.VLLM_LOG_STATS_INTERVAL)

@@ -8,12 +8,14 @@ also reports them when all requests and transfers have ended, because vLLM then 
 import itertools
 import math
 import time
+import weakref
 from collections.abc import Callable
 from typing import Any, Final
 
 from umbp.backends.base import OF_ALL_ENGINES, PoolStats
 from umbp.connector.identity.engine import Identity
 from umbp.connector.reporting.disk_tokens import DiskTokens
+from umbp.connector.reporting.info import EngineInfo
 from umbp.connector.reporting.kv_events import KVEvents
 from umbp.connector.reporting.metric_table import (
     ALONE,
@@ -36,6 +38,8 @@ from umbp.fsm.waits import present_wait
 INTERVAL_S: Final = 1.0
 """Time between two reports. Prometheus reads the metrics only every few seconds."""
 
+_starts_s: Final[weakref.WeakKeyDictionary[object, float]] = weakref.WeakKeyDictionary()
+"""Equal for all connectors of an engine, so that none passes for that of an earlier start."""
 
 _numbers = itertools.count()
 
@@ -51,6 +55,7 @@ class _Reporter:
         self._counters: dict[str, int] = {}
         self._gauges: dict[str, int] = {}
         self._pool: dict[str, int] | None = None
+        self.info: dict[str, Any] | None = None
 
     def report(
         self,
@@ -77,6 +82,7 @@ class _Reporter:
             gauges=gauges,
             seconds=seconds,
             pool=pool,
+            info=self.info,
         )
 
 
@@ -111,6 +117,11 @@ class SchedulerReports:
         self._best_token_s = math.inf
         self._recent = RecentTraffic(counts_stored=backend == "embedded")
         self.log = StatusLog()
+
+    def describe(self, engine: object, info: EngineInfo, pool_tokens: int) -> None:
+        """Adds to each report what the engine runs. All its connectors give the same ``engine``."""
+        start_s = _starts_s.setdefault(engine, time.time())
+        self._reporter.info = {"labels": [*info], "start_s": start_s, "pool_tokens": pool_tokens}
 
     def note_workers(self, stats: Any) -> None:
         """Keeps what the workers' joined report says of their pools."""

@@ -1,9 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """Opens the scheduler's and the worker's side of the connector, with all that they use."""
 
+import hashlib
 import json
 import logging
 import math
+import os
 import secrets
 import time
 from collections.abc import Callable, Mapping
@@ -21,9 +23,11 @@ from umbp.backends.base import (
     WorkerPool,
     WorkerSite,
 )
+from umbp.backends.cache.store.url import StoreUrl
 from umbp.backends.history import HasHistory, History
 from umbp.backends.lookup.client import SocketLookupClient
 from umbp.backends.lookup.pins import PinClient, Pinner
+from umbp.backends.servers import store_url
 from umbp.connector.advice import Launch, log_advice
 from umbp.connector.identity.adapters import AdapterHashes
 from umbp.connector.identity.epoch_watch import open_epoch
@@ -33,6 +37,7 @@ from umbp.connector.overlap.engine import (
     may_delay_steps,
     wants_overlap,
 )
+from umbp.connector.reporting.info import EngineInfo
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.report_files import BoundedLines, ReportFiles, write_whole
 from umbp.connector.scheduler.admission_options import AdmissionOptions
@@ -208,6 +213,19 @@ def _pool_blocks(config: ConnectorConfig, kv_cache_config: Any) -> PoolBlocks:
     share, block_bytes = config.topology.pools[0].share, _block_bytes(config, kv_cache_config)
     sizes = backend.restorable_bytes(*given), exclusive
     return PoolBlocks(*(int(one * share // block_bytes) for one in sizes))
+
+
+def describe_engine(
+    config: ConnectorConfig, keyspace: KeySpace, kv_cache_config: Any, limits: CoreLimits
+) -> tuple[EngineInfo, int]:
+    """Returns the labels of the engine's metrics, and about how many tokens it can restore."""
+    tier = "disk" if config.backend.has_disk(config.backend_options) else "none"
+    if url := store_url(config.backend, config.backend_options):
+        tier = f"store {hashlib.sha256(os.fsencode(str(StoreUrl.parse(url)))).hexdigest()[:8]}"
+    info = EngineInfo(umbp.__version__, keyspace.namespace.hex()[:12], str(config.rank_count), tier)
+    size_bytes = config.backend.restorable_bytes(config.backend_options, config.rank_count)
+    blocks = size_bytes * config.topology.pools[0].share // planned_block_bytes(kv_cache_config)
+    return info, int(blocks / limits.blocks_per_unit) * limits.hash_tokens
 
 
 def _block_bytes(config: ConnectorConfig, kv_cache_config: Any) -> int:

@@ -104,7 +104,9 @@ CAUSES: Final = {
         "that engine, or give each its own disk_path",
     ),
     MissCause.NEW_TURN: Meaning(
-        "the prompt continues an earlier one, and only its new end is prefilled", _NO_ACTION
+        "the prompt continues an earlier one, and only what this pool has not seen is prefilled",
+        "this needs no action, unless another replica has served the turns between; to see that, "
+        "give `umbp explain` the report_dir of each",
     ),
     MissCause.NEVER_STORED: Meaning(
         "no request has stored the next block since the pool started",

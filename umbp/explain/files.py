@@ -44,6 +44,22 @@ def newest(files: Sequence[Path], noun: str) -> Path:
     return chosen
 
 
+def logs_in(path: Path) -> list[Path]:
+    """Returns a file itself, or a directory's logs that have the namespace of its newest one.
+
+    Those are of data-parallel engines. The others are of earlier starts with other settings.
+    """
+    files = reports_in(path, LOOKUPS)
+    name = max(files, key=lambda one: one.stat().st_mtime_ns).name.partition("-dp")[0]
+    chosen = [one for one in files if one.name.partition("-dp")[0] == name]
+    if left := len(files) - len(chosen):
+        say(
+            f"left out {left} of {len(files)} logs, which are older than {chosen[0]}",
+            file=sys.stderr,
+        )
+    return chosen
+
+
 def read_lines(path: Path, pattern: str) -> Iterator[tuple[int, str]]:
     """Yields each line that is not empty, with its number, but not a last line that is cut off.
 

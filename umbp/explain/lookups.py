@@ -4,7 +4,7 @@
 from collections import deque
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final, NamedTuple, TypeAlias
 
 import attrs
 import msgspec
@@ -13,13 +13,29 @@ from umbp.connector.reporting.miss_cause import MissCause
 from umbp.errors import ConfigError
 from umbp.explain.causes import CAUSES
 from umbp.explain.files import LOOKUPS, read_lines, refuse_trace
+from umbp.explain.meanings import Meaning
 
-MEANINGS_BY_CAUSE: Final = {cause.value: meaning for cause, meaning in CAUSES.items()}
+OTHER_REPLICA: Final = "other_replica"
+"""A cause that no engine logs, because only the logs of several show it."""
+
+MEANINGS_BY_CAUSE: Final = {cause.value: meaning for cause, meaning in CAUSES.items()} | {
+    OTHER_REPLICA: Meaning(
+        "another replica has served more of this prompt before",
+        "route each conversation to one replica, or give the replicas one pool or store",
+    )
+}
 
 _OPEN_ROWS: Final = 1 << 16
 """How many rows back a line may amend its request's row. No queue of vLLM is that long."""
 
 _Tokens: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)]
+
+
+class Hashes(NamedTuple):
+    """Some hashes of a prompt: of blocks after its hit, and of blocks up to its end."""
+
+    missed: tuple[str, ...] = ()
+    ends: tuple[str, ...] = ()
 
 
 @attrs.define
@@ -44,6 +60,9 @@ class LookupRow:
     repeated_tokens: int = 0
     has_windows: bool = False
     is_counted: bool = True
+    time_s: float = 0.0
+    log: str = ""
+    hashes: Hashes = attrs.Factory(Hashes)
 
     @property
     def is_hit(self) -> bool:
@@ -79,6 +98,9 @@ class _Line(msgspec.Struct):
     has_windows: bool = False
     is_resumed: bool = False
     amends: bool = False
+    time_s: float = 0.0
+    missed: tuple[str, ...] = ()
+    ends: tuple[str, ...] = ()
 
 
 def read_lookups(path: Path) -> Iterator[LookupRow]:
@@ -134,6 +156,8 @@ def _row(line: _Line) -> LookupRow:
         line.parts_at_token,
         line.repeated_tokens,
         line.has_windows,
+        time_s=line.time_s,
+        hashes=Hashes(line.missed, line.ends),
     )
 
 

@@ -3,19 +3,26 @@
 
 import contextlib
 import sys
-from collections import deque
-from collections.abc import Iterator
+from collections import Counter, deque
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Final
 
 import attrs
 
 from umbp.errors import ConfigError
 from umbp.explain.files import LOOKUPS, MANIFESTS
-from umbp.explain.lookups import MEANINGS_BY_CAUSE, LookupRow, read_lookups
+from umbp.explain.lookups import MEANINGS_BY_CAUSE, LookupRow
 from umbp.explain.manifests import compare, read_manifest
+from umbp.explain.replicas import read_replicas
 from umbp.explain.summary import Summary
 from umbp.utils.console import open_console, print_json, print_rows, say
 from umbp.utils.shell import shell_word
+
+_IF_EQUAL: Final = (
+    "the engines can share KV, but only through one store or one server's pool; with a pool each, "
+    "they need sticky routing"
+)
 
 
 def explain_manifests(first: Path, second: Path, *, show_all: bool, as_json: bool) -> int:
@@ -47,18 +54,22 @@ def explain_manifests(first: Path, second: Path, *, show_all: bool, as_json: boo
     for row in different:
         say(f"{row.path}: {row.what}", f"  -> {row.advice}")
     verdict = f"{len(different)} of {len(rows)} fields differ: the engines share no KV"
-    say(verdict if different else f"all {len(rows)} fields are equal: the engines share KV")
+    say(verdict if different else f"all {len(rows)} fields are equal: {_IF_EQUAL}")
     return 1 if different else 0
 
 
-def explain_lookups(path: Path, last: int, *, show_all: bool, as_json: bool) -> int:
-    """Prints the ``last`` rows of a log, and a summary of all. Returns 1 if none was a hit."""
+def explain_lookups(paths: Sequence[Path], last: int, *, show_all: bool, as_json: bool) -> int:
+    """Prints the ``last`` rows of all logs, and a summary of all. Returns 1 if none was a hit."""
     summary, rows = Summary(), deque[LookupRow](maxlen=min(last, sys.maxsize))
-    for row in read_lookups(path):
+    counts, moved = Counter[str](), Counter[str]()
+    for row, other in read_replicas(paths):
         summary.add(row)
         rows.append(row)
+        counts[row.log] += row.is_counted
+        moved[row.log] += row.is_counted and other is not None
     if as_json:
-        print_json([attrs.asdict(row) for row in rows])
+        shown = attrs.filters.exclude(attrs.fields(LookupRow).hashes)
+        print_json([attrs.asdict(row, filter=shown) for row in rows])
     else:
         cells = [
             (
@@ -72,7 +83,12 @@ def explain_lookups(path: Path, last: int, *, show_all: bool, as_json: bool) -> 
         ]
         columns = ("request", "prompt", "local", "hit to", "why not further")
         print_rows(open_console(sys.stdout), columns, cells)
-        say("", *summary.lines(), *_other_engines(path))
+        each = (
+            f"{log}: {moved[log]:,} of its {counts[log]:,} prompts continue those of other replicas"
+            for log in map(str, paths if len(paths) > 1 else ())
+        )
+        others = dict.fromkeys(line for path in paths for line in _other_engines(path))
+        say("", *summary.lines(), *each, *others)
     return 0 if summary.has_hit else 1
 
 

@@ -70,7 +70,7 @@ class Summary:
             yield (
                 f"{self._parted[place]:,} of {self._prompts:,} prompts part from an earlier one "
                 f"{where}, and then repeat about {tokens:,} of its tokens; look for a time or an "
-                "id there"
+                "id there, or for a client that trims old messages"
             )
         if others := self._parted.total() - sum(self._parted[place] for place, _ in shown):
             tokens = self._repeated.total() - sum(tokens for _, tokens in shown)

@@ -3,7 +3,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 import attrs
@@ -12,24 +12,28 @@ from prometheus_client.samples import Sample
 
 from umbp.connector.reporting.faults import Fault, Series
 from umbp.connector.reporting.figures import percent, tokens_by_source
+from umbp.connector.reporting.info import INFO, EngineInfo
 from umbp.connector.reporting.metric_table import (
     ALONE,
     DISK_TOKENS,
     IS_STORE,
     METRICS,
     PREFILL_SPEED,
+    PREFIX,
     UNADOPTED,
+    Kind,
     Metric,
     reported_as,
 )
 from umbp.status.pages import Page, Unread
 
 _BY_SOURCE: Final = "prompt_tokens_by_source_total"
+_INFO: Final = INFO.removeprefix("vllm:")
 _USED: Final = {
     *("restored_tokens_total", "recent_prompt_tokens", "recent_prefill_tokens", "size_verdict"),
     *("pool_capacity_bytes", "pool_used_bytes", "disk_capacity_bytes", "disk_used_bytes"),
     *("prefill_tokens_per_second", "fault_timestamp_seconds", "epoch", ALONE, UNADOPTED),
-    *("disk_read_bytes_per_second", IS_STORE),
+    *("disk_read_bytes_per_second", IS_STORE, "lookups_started_total", "stored_tokens_total"),
     *(fault.rule.series.name for fault in Fault),
 }
 _METRICS: Final = {
@@ -39,7 +43,7 @@ _METRICS: Final = {
 }
 _SPELLING: Final = re.compile("(?:ray_)?vllm[:_]")
 _USED_LINE: Final = re.compile(
-    rf"^{_SPELLING.pattern}(?:{'|'.join([_BY_SOURCE, *_METRICS])})[{{ ].*", re.MULTILINE
+    rf"^{_SPELLING.pattern}(?:{'|'.join([_BY_SOURCE, _INFO, *_METRICS])})[{{ ].*", re.MULTILINE
 )
 """The parser is slow, so it gets only these lines."""
 
@@ -63,6 +67,7 @@ class Engine:
     model: str
     time_s: float
     backend: str = ""
+    info: EngineInfo = attrs.Factory(EngineInfo)
     values: Counter[str] = attrs.field(factory=Counter)
     peaks: Counter[str] = attrs.field(factory=Counter)
 
@@ -90,7 +95,11 @@ def read_engines(page: Page) -> list[Engine] | Unread:
     """Returns the page's engines with umbp, or why it has none."""
     engines: dict[tuple[str, ...], Engine] = {}
     try:
-        for sample in _samples(page.text):
+        samples = list(_samples(page.text))
+        living = _living(samples)
+        for sample in samples:
+            if _has_ended(sample, living):
+                continue
             model, number, worker = key = tuple(sample.labels.get(x, "") for x in _ENGINE_LABELS)
             if key not in engines:
                 name = f"{page.url} engine {number} {worker[:8]}".rstrip()
@@ -112,13 +121,56 @@ def _samples(text: str) -> Iterator[Sample]:
         yield from (one for one in family.samples if 0 <= one.value < _VALUE_MAX)
 
 
+def _name(sample: Sample) -> str:
+    return _SPELLING.sub("", sample.name, count=1)
+
+
+def _place(sample: Sample) -> tuple[str, ...]:
+    """Returns the labels that a restarted engine has in common with the one before it."""
+    return tuple(sample.labels.get(name, "") for name in _ENGINE_LABELS[1:])
+
+
+def _living(samples: Iterable[Sample]) -> dict[tuple[str, ...], list[Sample]]:
+    """Returns the ``INFO`` of each connector of the engine that has started last in each place."""
+    living: dict[tuple[str, ...], list[Sample]] = {}
+    for one in sorted((x for x in samples if _name(x) == _INFO), key=lambda x: -x.value):
+        newest = living.setdefault(_place(one), [])
+        if not newest or newest[0].value == one.value:
+            newest.append(one)
+    return living
+
+
+def _has_ended(sample: Sample, living: Mapping[tuple[str, ...], list[Sample]]) -> bool:
+    """Returns whether a series is left from an earlier start, as with PROMETHEUS_MULTIPROC_DIR."""
+    labels, metric = sample.labels, _METRICS.get(_name(sample))
+    if not (infos := living.get(_place(sample))):
+        return False
+    if _name(sample) == _INFO:
+        return sample not in infos
+    if labels.get("model_name") != infos[0].labels.get("model_name"):
+        return True
+    # vLLM's counters go on across such a restart, so those of umbp must, too.
+    if metric is None or metric.kind is not Kind.GAUGE:
+        return False
+    rank, is_of_disk = labels.get("rank", "0"), metric.name.startswith(f"{PREFIX}disk_")
+    return not any(
+        own.get("backend") == labels.get("backend")
+        and int(rank) < int(own.get("ranks", "0"))
+        and not (is_of_disk and own.get("lower_tier") == "none")
+        for own in (one.labels for one in infos)
+    )
+
+
 def _add(engine: Engine, sample: Sample) -> None:
     # Under Ray, a counter begins just above 0.
     values, labels, value = engine.values, sample.labels, round(sample.value)
-    if not (metric := _METRICS.get(_SPELLING.sub("", sample.name, count=1))):
+    if _name(sample) == _INFO:
+        engine.info = EngineInfo(*(labels.get(name, "") for name in EngineInfo._fields))
+    elif not (metric := _METRICS.get(_name(sample))):
         values[labels.get("source", "")] += value
     elif name := _reported_name(metric, labels):
-        engine.backend = labels.get("backend", "")
+        if metric.kind is Kind.GAUGE or not engine.backend:
+            engine.backend = labels.get("backend", "")
         values[name] = values[name] + value if metric.summed else max(values[name], value)
         engine.peaks[name] = max(engine.peaks[name], value)
         if name == "tokens_restored" and labels.get("source") == "disk":

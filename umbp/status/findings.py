@@ -25,9 +25,19 @@ from umbp.connector.reporting.size_verdict import FIND_MISSES, SizeVerdict, verd
 from umbp.options import format_size
 from umbp.status.engines import Engine, read_engines
 from umbp.status.pages import Page, Unread
+from umbp.status.replicas import Mark, Replica, replicas_of
 
 _NEW_SHARE: Final = 0.5
 """The share of new text in the prompts above which a note says how to find out why."""
+
+_NEXT_STEPS: Final = {
+    Mark.NAMESPACE: "differ from others of their model in a setting, a plugin or the weights, and "
+    "cannot share KV with those. Set option report_dir, and `umbp explain` names what differs.",
+    Mark.NO_LOOKUPS: "have looked nothing up. Possible causes are the option enable_lookup, "
+    "requests with max_load_tokens or lmcache.skip_load, and prompts shorter than a block.",
+    Mark.NO_STORES: "have stored nothing. Possible causes are kv_role, requests with "
+    "max_offload_tokens or lmcache.skip_save, prompts shorter than a block, and lazy_offload.",
+}
 
 
 @attrs.frozen
@@ -84,7 +94,7 @@ class SeenFault:
 class Findings:
     """All that is known. ``earlier_faults`` have not been seen for ``LATELY_S``."""
 
-    engines: list[dict[str, str]]
+    engines: list[Replica]
     last_hour: Traffic | None
     since_start: Traffic
     pool: Fill | None
@@ -107,9 +117,10 @@ def sum_up(pages: Iterable[Page | Unread]) -> Findings:
         values.update(engine.values)
     summing = [one for one in engines if one.sums_up]
     faults, earlier = _faults(engines)
+    replicas = replicas_of(engines, {name for one in faults for name in one.engines})
     without_store = [one for one in engines if not one.values[IS_STORE]]
     return Findings(
-        engines=[{"name": one.name, "model": one.model, "backend": one.backend} for one in engines],
+        engines=replicas,
         last_hour=_traffic([(x, recent_tokens(x.values)) for x in summing]) if summing else None,
         since_start=_traffic([(one, one.tokens) for one in engines]),
         pool=_fill("pool", engines),
@@ -119,7 +130,7 @@ def sum_up(pages: Iterable[Page | Unread]) -> Findings:
         size=_size(values, engines),
         faults=faults,
         earlier_faults=earlier,
-        notes=list(_notes(values, engines)),
+        notes=[*_notes(values, engines), *_notes_on_marks(replicas)],
         unread=[one for one in read if isinstance(one, Unread)],
     )
 
@@ -152,14 +163,18 @@ def _states(engines: Sequence[Engine]) -> list[str]:
 
 
 def _store(engines: Sequence[Engine]) -> Store | None:
-    """Each rank of each engine reports the whole store, so nothing is summed."""
+    """Each rank of each engine reports its whole store, so each store counts once."""
     if not engines:
         return None
-    capacity, used = max(
-        (one.peaks["disk_capacity_bytes"], one.peaks["disk_used_bytes"]) for one in engines
-    )
+    fills: dict[str, tuple[int, int]] = {}
+    for one in engines:
+        own = one.peaks["disk_capacity_bytes"], one.peaks["disk_used_bytes"]
+        fills[one.info.lower_tier] = max(own, fills.get(one.info.lower_tier, own))
+    if len(fills) > 1:
+        fills.pop("", None)  # An earlier release does not say which store it has.
+    capacity, used = map(sum, zip(*fills.values(), strict=True))
     rates = {one.name: rate for one in engines if (rate := one.peaks[READ_RATE])}
-    return Store(Fill(1, capacity, used) if capacity else None, rates, _states(engines))
+    return Store(Fill(len(fills), capacity, used) if capacity else None, rates, _states(engines))
 
 
 def _host(engine: Engine) -> str | None:
@@ -209,8 +224,8 @@ def _notes(values: Mapping[str, int], engines: Sequence[Engine]) -> Iterator[str
             "start. The warning at their start says why, and how key_namespace helps."
         )
     is_new = values[recent("other")] > _NEW_SHARE * sum(recent_tokens(values).values())
-    if is_new and verdict_of(values) is SizeVerdict.LARGE_ENOUGH:
-        yield f"Most prompt tokens are new text, which no pool could restore. {FIND_MISSES}"
+    if is_new and verdict_of(values) not in (SizeVerdict.NO_PREFIX_REUSE, SizeVerdict.UNKNOWN):
+        yield f"Most prompt tokens are new to their engine's pool. {FIND_MISSES}"
     shared = [one for one in engines if one.backend == "shared"]
     pools = Counter((_host(x), x.model) for x in shared if x.values["pool_capacity_bytes"])
     if shared and not pools:
@@ -228,3 +243,9 @@ def _notes(values: Mapping[str, int], engines: Sequence[Engine]) -> Iterator[str
             f"{old} of {len(engines)} engines run an umbp before 0.15, or have only just started. "
             "They tell no recent traffic, time saved or verdict, and not when a fault happened."
         )
+
+
+def _notes_on_marks(replicas: Sequence[Replica]) -> Iterator[str]:
+    for mark, next_step in _NEXT_STEPS.items():
+        if count := sum(mark in one.marks for one in replicas):
+            yield f"{count} of {len(replicas)} engines {next_step}"

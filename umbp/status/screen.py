@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Words the findings for one screen. Long lists of engines are cut; the JSON has them whole."""
+"""Words the findings for a screen. Lists of engines in a sentence are cut; the JSON has them."""
 
 import textwrap
 from collections import defaultdict
@@ -11,6 +11,7 @@ from umbp.connector.reporting.size_verdict import SizeVerdict
 from umbp.options import format_size
 from umbp.status.findings import Fill, Findings, SeenFault, Size, Store, Traffic
 from umbp.status.pages import Unread
+from umbp.status.replicas import Replica
 from umbp.utils.text import as_text
 
 _WIDTH: Final = 100
@@ -33,6 +34,7 @@ def screen(findings: Findings) -> list[str]:
     lines = []
     if findings.engines:
         lines += [*_engines(findings.engines), "", *_tokens(findings), ""]
+        lines += [*_rows(findings.engines), ""] * (len(findings.engines) > 1)
         lines += _part("Pool", _fill(findings.pool, "pools") or "not reported")
         if findings.disk or findings.disk_states:
             states = f"state {', '.join(findings.disk_states)}"
@@ -70,9 +72,27 @@ def _listed(names: Sequence[str]) -> str:
     return shown if len(names) <= _NAMES_MAX else f"{shown} and {len(names) - _NAMES_MAX} more"
 
 
-def _engines(engines: Sequence[dict[str, str]]) -> list[str]:
-    kinds = dict.fromkeys(f"{one['model']} with the backend {one['backend']}" for one in engines)
+def _engines(engines: Sequence[Replica]) -> list[str]:
+    kinds = dict.fromkeys(f"{one.model} with the backend {one.backend}" for one in engines)
     return [f"{len(engines)} engine{'s' * (len(engines) > 1)}: {_listed(list(kinds))}"]
+
+
+def _rows(engines: Sequence[Replica]) -> Iterator[str]:
+    """Yields a table with a line for each engine. One that stands out begins with "!"."""
+    names = [as_text(one.name, _NAME_CHARACTERS) for one in engines]
+    width = max(map(len, names))
+
+    def line(sign: str, name: str, version: str, namespace: str, *figures: str) -> str:
+        cells = "".join(map(str.rjust, figures, (13, 8, 10, 11)))
+        version, namespace = as_text(version, 20), as_text(namespace, 12)
+        return f"{sign:<2}{name:<{width}}  {version:<8} {namespace:<12}{cells}"
+
+    yield line("", "engine", "umbp", "namespace", "tokens", "GPU", "restored", "prefilled")
+    for name, one in zip(names, engines, strict=True):
+        shares = map(percent, (one.share("gpu"), one.restored_share, one.share("prefill")))
+        about = "!" * bool(one.marks), name, one.version or "unknown", one.namespace or "unknown"
+        marks = ", ".join(mark.value for mark in one.marks)
+        yield f"{line(*about, f'{one.total:,}', *shares)}  {marks}".rstrip()
 
 
 def _tokens(findings: Findings) -> Iterator[str]:

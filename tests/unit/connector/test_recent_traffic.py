@@ -92,7 +92,12 @@ SIZES = {
     "misses after a restart": (FULL | MANY | BLIND, SMALL),
     "standalone": (MORI | prefill(0, 0, 100), UNKNOWN),
     "distributed, with some misses": (MORI | prefill(20, 0, 80), UNKNOWN),
-    "no reuse": (POOL | prefill(0, 100), SizeVerdict.NO_PREFIX_REUSE),
+    "no reuse": (
+        POOL | prefill(0, 100) | {"lookups": 1, "tokens_stored": 96},
+        SizeVerdict.NO_PREFIX_REUSE,
+    ),
+    "no stores": (POOL | prefill(0, 100) | {"lookups": 1}, SizeVerdict.UNKNOWN),
+    "no lookups": (POOL | prefill(0, 100) | {"tokens_stored": 96}, SizeVerdict.UNKNOWN),
     "reuse of KV from before a restart": (POOL | prefill(0, 100) | {"tokens_restored": 9}, ENOUGH),
     "no requests": (POOL, None),
 }

@@ -26,7 +26,9 @@ def test_equal_manifests_have_status_0(tmp_path: Path, capsys: pytest.CaptureFix
     assert rows(capsys, 0, first, second) == []
     assert len(rows(capsys, 0, "--all", first, second)) == 7
     assert main(["explain", str(first), str(second)]) == 0
-    assert capsys.readouterr().out == "all 7 fields are equal: the engines share KV\n"
+    assert capsys.readouterr().out.startswith(
+        "all 7 fields are equal: the engines can share KV, but"
+    )
 
 
 def test_differences_say_what_to_set(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -141,13 +143,14 @@ def test_lookups_say_what_was_missing(tmp_path: Path, capsys: pytest.CaptureFixt
     assert [row["request_id"] for row in rows(capsys, 0, "--last", "1", path)] == ["d"]
 
 
-def test_the_newest_of_several_logs_counts(tmp_path, capsys):
+def test_each_log_that_is_named_counts(tmp_path, capsys):
     paths = [tmp_path / f"{name}.lookups.jsonl" for name in "abc"]
     for path, written_s in zip(paths, (1, 3, 2), strict=True):
         path.write_text(json.dumps(lookup(path.name[0], 32)) + "\n")
         os.utime(path, (written_s, written_s))
     for named in (paths[:2], paths):
-        assert [row["request_id"] for row in rows(capsys, 0, *named)] == ["b"]
+        assert [row["request_id"] for row in rows(capsys, 0, *named)] == list("abc"[: len(named)])
+    assert [row["request_id"] for row in rows(capsys, 0, tmp_path)] == ["b"]
 
 
 def test_two_formats_are_one_line(tmp_path, capsys):

@@ -20,6 +20,7 @@ from umbp.check.reaching import root_url
 from umbp.cli import status as command
 from umbp.cli.main import main
 from umbp.connector.reporting.faults import LATELY_S, Fault
+from umbp.connector.reporting.info import INFO, EngineInfo
 from umbp.connector.reporting.metric_table import METRICS, prefilled
 from umbp.connector.reporting.recent import RecentTraffic
 from umbp.connector.reporting.size_verdict import SizeVerdict
@@ -27,6 +28,7 @@ from umbp.status import pages
 
 NOW_S = 1_500_000_000  # The server's clock is far from this host's.
 POOL = {"pool_capacity_bytes": 1 << 30, "pool_used_bytes": 3 << 28}
+IN_USE = {"lookups": 9, "tokens_stored": 640}
 
 
 def traffic(capacity=370, other=630, on_gpu=1600, restored=1400):
@@ -102,7 +104,7 @@ def status(capsys):
     def run(*arguments):
         code = main(["status", *arguments])
         lines = capsys.readouterr().out.splitlines()
-        assert len(lines) <= 30
+        assert sum(not re.match("[! ] http", one) for one in lines) <= 30  # Beside engines' rows.
         assert all(map(str.isprintable, lines))
         assert main(["status", *arguments, "--json"]) == code
         screen = " ".join(" ".join(lines).split())
@@ -173,10 +175,92 @@ def test_engines_are_summed_and_one_that_differs_is_named(serve, status):
     assert f"Judged alone: too small for {urls[1]}." in found["screen"]
 
 
-def test_many_engines_with_a_fault_still_fit_on_the_screen(serve, status):
+def test_a_fault_of_many_engines_is_said_once(serve, status):
     found = status(*serve(*[page(traffic() | POOL | {"lookups_failed": 1})] * 64))
     assert len(found["faults"][0]["engines"]) == 64
     assert "and 61 more" in found["screen"]
+
+
+def info(start_s=100, *, backend="memory", model="m", **labels):
+    labels = EngineInfo("0.18.0", "aaaa", "1", "none")._replace(**labels)._asdict()
+    text = "".join(f',{name}="{one}"' for name, one in labels.items())
+    return f'{INFO}{{model_name="{model}",engine="0",backend="{backend}"{text}}} {start_s}\n'
+
+
+USUAL = traffic(0, 1000) | POOL | IN_USE
+
+
+@pytest.mark.parametrize(
+    ("odd", "marks"),
+    [
+        (page(USUAL) + info(), []),
+        (page(USUAL | traffic(0, 1400, 1500, 1100)) + info(), []),
+        (page(USUAL, model_name="b") + info(model="b", namespace="b"), []),
+        (page(USUAL) + info(version="0.19.0"), ["other version"]),
+        (page(USUAL), ["other version"]),
+        (page(USUAL) + info(namespace="bbbb"), ["other namespace"]),
+        (page(USUAL | {"shares_no_kv": 1}) + info(namespace="cccc"), ["shares no KV"]),
+        (page(USUAL, backend="embedded") + info(backend="embedded"), ["other backend"]),
+        (page(USUAL | traffic(0, 3300, 700, 0)) + info(), ["restores nothing", "prefills more"]),
+        (page(USUAL | traffic(0, 0, 0, 0)) + info(), ["gets no requests"]),
+        (page(USUAL | {"lookups_failed": 1}) + info(), ["has a fault"]),
+    ],
+    ids=lambda one: "" if isinstance(one, str) else " ".join(one),
+)
+def test_each_replica_has_a_row_and_only_one_that_stands_out_a_mark(serve, status, odd, marks):
+    urls = serve(*[page(USUAL) + info()] * 19, odd)
+    found = status(*urls)
+    assert [one["marks"] for one in found["engines"]] == [[]] * 19 + [marks]
+    assert found["engines"][0]["prompt_tokens"]["prefill"] == 1000
+    assert all(f"{url} 0.18.0 aaaa 4,000 40 % 35 % 25 %" in found["screen"] for url in urls[:19])
+    assert (f"! {urls[19]} " in found["screen"]) == bool(marks) == ("!" in found["screen"])
+    assert "routing" not in found["screen"]
+
+
+def test_of_two_replicas_that_differ_both_are_marked(serve, status):
+    found = status(*serve(page(USUAL) + info(), page(USUAL) + info(namespace="bbbb")))
+    assert [one["marks"] for one in found["engines"]] == [["other namespace"]] * 2
+
+
+@pytest.mark.parametrize("capacity", [0, 500])
+def test_routing_is_a_possible_cause_of_much_new_text(serve, status, capacity):
+    found = status(*serve(*[page(USUAL | traffic(capacity, 5700))] * 2))
+    assert "the routing may send" in found["screen"]
+
+
+@pytest.mark.parametrize(
+    ("name", "mark"), [("tokens_stored", "stores nothing"), ("lookups", "looks nothing up")]
+)
+def test_an_engine_that_does_not_use_its_pool_denies_no_reuse(serve, status, name, mark):
+    found = status(*serve(page(USUAL | traffic(0, 8000, 1800, 0) | {name: 0})))
+    assert (found["size"]["verdict"], found["engines"][0]["marks"]) == ("unknown", [mark])
+    assert (len(found["notes"]), "a time or an id" in found["screen"]) == (1, False)
+
+
+@pytest.mark.parametrize(
+    "ended",
+    [
+        page(POOL | {"epoch": 8}, backend="embedded") + info(99, backend="embedded"),
+        page(POOL, model_name="old") + info(99, model="old"),
+        page(POOL, rank=1).replace("umbp_size", "x") + info(99, ranks="2"),
+        page({"disk_capacity_bytes": 9, "disk_is_off": 1}) + info(99, lower_tier="disk"),
+        page(POOL, backend="embedded"),
+    ],
+    ids=["backend", "model", "rank", "disk", "earlier release"],
+)
+def test_the_gauges_of_an_earlier_start_do_not_count(serve, status, ended):
+    found = status(*serve(page(USUAL) + info() + ended))
+    assert [(one["model"], one["backend"]) for one in found["engines"]] == [("m", "memory")]
+    assert (found["pool"]["capacity_bytes"], found["disk"], found["disk_states"]) == (
+        1 << 30,
+        None,
+        [],
+    )
+
+
+def test_both_connectors_of_one_engine_count(serve, status):
+    both = page(POOL) + info() + page(POOL, backend="embedded") + info(backend="embedded")
+    assert status(*serve(both))["pool"]["capacity_bytes"] == 2 << 30
 
 
 def test_the_engines_of_a_standalone_server_count_its_pool_once(serve, status):
@@ -210,7 +294,7 @@ def test_a_note_says_why_a_disk_restores_nothing(serve, status, gauges, words):
 
 @pytest.mark.parametrize("on_gpu", [0, 200])
 def test_prompts_that_part_early_lead_to_umbp_explain(serve, status, on_gpu):
-    values = traffic(0, 800, on_gpu, 0) | {"tokens_found_after_seconds": on_gpu}
+    values = traffic(0, 800, on_gpu, 0) | {"tokens_found_after_seconds": on_gpu} | IN_USE
     assert status(*serve(page(values | POOL)))["screen"].count("run `umbp explain`") == 1
 
 
@@ -235,6 +319,15 @@ def test_all_ranks_and_replicas_count_their_store_once(serve, status):
     assert line in found["screen"]
     assert "restored from the store" in found["screen"]
     assert "disk" not in found["screen"].partition("Size")[0].lower()
+
+
+def test_two_stores_are_summed(serve, status):
+    urls = serve(*(page(STORE) + info(lower_tier=f"store {name}") for name in "aab"))
+    assert status(*urls)["store"]["fill"] == {
+        "count": 2,
+        "capacity_bytes": 16 << 30,
+        "used_bytes": 12 << 30,
+    }
 
 
 def test_a_disk_and_a_store_that_is_down_are_told_apart(serve, status):

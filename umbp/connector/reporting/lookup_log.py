@@ -10,7 +10,7 @@ The format only gains fields, so that each release reads the logs of all others.
 import json
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Final
 
 from umbp.backends.base import LookupAnswer, LookupQuestion
 from umbp.connector.kv.groups import BoolArray, GroupRules
@@ -18,6 +18,8 @@ from umbp.connector.reporting.miss_cause import MissCause
 from umbp.connector.reporting.recent_prompts import Parting
 from umbp.connector.reporting.report_files import BoundedLines
 from umbp.fsm import RequestContext
+
+_HASH_BYTES: Final = 8
 
 
 class LookupLog:
@@ -67,7 +69,12 @@ class LookupLog:
                         and bool(answer.present[index][at]),
                     }
                 break
-        facts = {"hit_end_tokens": end_tokens, "groups": groups, "first_missing": missing}
+        facts: dict[str, Any] = {
+            "hit_end_tokens": end_tokens,
+            "groups": groups,
+            "first_missing": missing,
+        }
+        facts |= _telling_hashes(context, end_tokens, rules.hash_tokens)
         if left_tokens:
             facts["left_on_disk_tokens"] = left_tokens
         if parting is not None:
@@ -103,3 +110,22 @@ class LookupLog:
         if context.source.num_tokens > context.source.num_prompt_tokens:
             line["is_resumed"] = True
         self._lines.add(json.dumps(line))
+
+
+def _telling_hashes(context: RequestContext, hit_tokens: int, unit: int) -> dict[str, list[str]]:
+    """Returns a few hashes that show whether one prompt has missed blocks at another one's end.
+
+    They are those of the first missed block rounded up, and of the last block rounded down, to a
+    multiple of each power of two. Any range of blocks has one block that is both for its limits.
+    """
+    hashes = context.source.block_hashes
+    first, last = hit_tokens // unit + 1, min(context.source.num_prompt_tokens // unit, len(hashes))
+    steps = [1 << power for power in range(last.bit_length())]
+    numbers = {
+        "missed": {first + -first % step for step in steps},
+        "ends": {last - last % step for step in steps},
+    }
+    return {
+        name: [hashes[at - 1][:_HASH_BYTES].hex() for at in sorted(some) if at <= last]
+        for name, some in numbers.items()
+    }

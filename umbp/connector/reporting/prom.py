@@ -5,12 +5,14 @@ This runs in vLLM's frontend, so it delays no step.
 """
 
 import contextlib
+import functools
 from collections.abc import Mapping
 from typing import Any
 
 from prometheus_client import Counter, Gauge, Histogram
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics
 
+from umbp.connector.reporting.info import INFO, INFO_HELP, POOL_INFO, POOL_TOKENS, EngineInfo
 from umbp.connector.reporting.metric_table import (
     BUCKETS_S,
     DISK_TOKENS,
@@ -33,12 +35,34 @@ class _Registered:
             metric.name: _register(metric, classes, [*labels, *metric.own_labels])
             for metric in METRICS
         }
+        self._classes, self._labels = classes, labels
+        self._metrics[INFO] = self._gauge(INFO, INFO_HELP, "backend", *EngineInfo._fields)
         if classes[Gauge] is not Gauge:  # vLLM has other classes only for Ray.
             self._metrics = keep_series(self._metrics)
         # Counters and histograms by engine and backend, then by reported value.
         self._series: dict[tuple[int, str], dict[str, Any]] = {}
         # By engine and backend, then by the name of the reporter: its rank and gauges.
         self._sides: dict[tuple[int, str], dict[str, dict[str, Any]]] = {}
+
+    def _gauge(self, name: str, documentation: str, *labels: str) -> Any:
+        return self._classes[Gauge](
+            name=name,
+            documentation=documentation,
+            labelnames=[*self._labels, *labels],
+            multiprocess_mode="mostrecent",
+        )
+
+    @functools.cached_property
+    def _pool_info(self) -> Any:
+        """Registers late, so that vLLM's own connector keeps its series. None if it has."""
+        with contextlib.suppress(ValueError):
+            return self._gauge(POOL_INFO, "The size of umbp's pool, for routers.", POOL_TOKENS)
+        return None
+
+    def _set_info(self, info: Mapping[str, Any], labels: list[Any], backend: str) -> None:
+        self._metrics[INFO].labels(*labels, backend, *info["labels"]).set(info["start_s"])
+        if info["pool_tokens"] and self._classes[Gauge] is Gauge and self._pool_info is not None:
+            self._pool_info.labels(*labels, str(info["pool_tokens"])).set(1)
 
     def begin(self, labels: list[Any], source: str, *, has_disk: bool) -> None:
         """Starts an engine's counters at 0. Prometheus misses the rise that creates a series.
@@ -69,6 +93,9 @@ class _Registered:
                 for duration in seconds:
                     series[raw].observe(duration)
             self._set_gauges(source, one["gauges"], [*labels, backend])
+            for side in one["gauges"].values():
+                if "info" in side:
+                    self._set_info(side["info"], labels, backend)
 
     def _make_series(self, labels: list[Any], source: str) -> dict[str, Any]:
         return {

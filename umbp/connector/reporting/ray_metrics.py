@@ -85,11 +85,12 @@ def keep_series(metrics: Mapping[str, _RayMetric]) -> dict[str, object]:
     """
     kept: dict[str, object] = dict(metrics)
     gauges: weakref.WeakSet[_KeptGauge] = weakref.WeakSet()
-    for metric in METRICS:
-        if metric.kind is Kind.COUNTER:
-            kept[metric.name] = _BegunCounter(metric.name, metrics[metric.name])
-        elif metric.kind is Kind.GAUGE:
-            kept[metric.name] = gauge = _KeptGauge(metrics[metric.name])
+    kinds = {metric.name: metric.kind for metric in METRICS}
+    for name, metric in metrics.items():
+        if (kind := kinds.get(name, Kind.GAUGE)) is Kind.COUNTER:
+            kept[name] = _BegunCounter(name, metric)
+        elif kind is Kind.GAUGE:
+            kept[name] = gauge = _KeptGauge(metric)
             gauges.add(gauge)
     Thread(lambda: _repeat(gauges), "umbp-ray-gauges").start()
     return kept

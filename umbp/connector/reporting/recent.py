@@ -162,12 +162,16 @@ def _evidence(hour: _Rise) -> Evidence:
         evicted_objects=evicted,
     )
     capacity, other, unknown = (hour[name] for name in _PREFILLED)
+    # After a restart, a disk restores prefixes that the history lacks.
+    has_reuse = any(hour[name] for name in (*_RETURNED, "tokens_restored"))
+    # Without stores or lookups, a prompt that returns passes for new text.
+    is_blind = not (has_reuse or (hour["tokens_stored"] and hour["lookups"]))
+    unseen = other if is_blind else hour["tokens_unseen"]
     return Evidence(
         capacity=capacity,
-        other=other - hour["tokens_unseen"],
-        unknown=unknown + hour["tokens_unseen"],
-        # After a restart, a disk restores prefixes that the history lacks.
-        has_reuse=any(hour[name] for name in (*_RETURNED, "tokens_restored")),
+        other=other - unseen,
+        unknown=unknown + unseen,
+        has_reuse=has_reuse,
         has_filled=bool(hour["objects_evicted"] or hour["saw_full_pool"]),
         disk=disk,
     )

@@ -29,8 +29,9 @@ TOKEN_WEIGHT: Final = 10_000
 """The weight of one token. Smaller weights say whether any engine has seen reuse."""
 
 FIND_MISSES: Final = (
-    "If prompts should begin alike, a time or an id may part them. To find the place, set the "
-    "options report_dir and explain_lookups, and run `umbp explain`."
+    "If prompts should begin alike, they may differ early, as in a time or an id, or the routing "
+    "may send the turns of a conversation to engines with other pools. To find out, set the "
+    "options report_dir and explain_lookups, and run `umbp explain` on the reports of all engines."
 )
 
 
@@ -60,12 +61,13 @@ class SizeVerdict(enum.Enum):
     LARGE_ENOUGH = ("Large enough", "")
     NO_PREFIX_REUSE = (
         "No prefix reuse",
-        f"No prompt has begun like an earlier one of the same pool. {FIND_MISSES}",
+        f"No prompt has begun like one that this pool has stored. {FIND_MISSES}",
     )
     UNKNOWN = (
         "Unknown",
-        "umbp cannot tell with the backends standalone and distributed, after a fault, or after a "
-        "restart with a full disk. Run `umbp size --config` on a log of your requests.",
+        "umbp cannot tell with the backends standalone and distributed, after a fault, after a "
+        "restart with a full disk, or while it stores nothing or looks nothing up. "
+        "Run `umbp size --config` on a log of your requests.",
     )
 
     def __init__(self, words: str, next_step: str) -> None:

@@ -25,13 +25,16 @@ def report(  # noqa: PLR0913 - keyword-only
     gauges: dict[str, int],
     seconds: dict[str, list[float]],
     pool: dict[str, int] | None = None,
+    info: dict[str, Any] | None = None,
 ) -> "UMBPStats":
     """Makes a metrics report. ``reporter`` is a unique name for the worker or the scheduler's side.
 
     ``counters`` has the increases since this reporter's last report. ``pool`` has a worker's
     counters and gauges of its whole pool. They are for the scheduler's side, and become no metrics.
+    ``info`` has the engine's ``labels``, its ``start_s`` and its ``pool_tokens``.
     """
     side = {"rank": rank, "values": gauges} | ({"pool": pool} if pool else {})
+    side |= {"info": info} if info else {}
     return UMBPStats(
         {
             backend: {
