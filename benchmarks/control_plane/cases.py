@@ -1,16 +1,18 @@
 # SPDX-License-Identifier: Apache-2.0
 """Times connectors in four cases: one request, decode steps, waiting requests, and one store.
 
-A sample is a time in microseconds, or the size of a connector's metadata in bytes.
+A sample is a time in microseconds, a number of calls, or the size of metadata in bytes.
 """
 
 import contextlib
 import gc
 import pickle
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
+from unittest import mock
 
 import attrs
 import numpy as np
@@ -39,6 +41,7 @@ END = "end of the request"
 REQUEST = "lookup, allocation, store, answers and end"
 PER_BLOCK_BYTES = "metadata, bytes a block"
 DECODE = "decode step"
+DECODE_CALLS = "calls in a decode step"
 EMPTY_BYTES = "metadata of a decode step, bytes"
 WAITING = "each waiting request, in a step"
 FIRST_WAITING = "each waiting request, asked first"
@@ -54,6 +57,7 @@ ASKED_AGAIN = 50
 DECODING = 256
 DECODE_PROMPT_TOKENS = 400
 WAITING_REQUESTS = 1000
+_COUNTED_STEPS = 9
 STORE_BLOCKS = 512
 STORE_LAYERS = 32
 _ADDRESS = 1 << 40
@@ -158,11 +162,11 @@ def _asked(engine: PlaneEngine, request: Any, *, found: bool) -> tuple[float, fl
 
 
 def measure_decode(makers: Sequence[Callable[[], Connector]], rounds: int) -> dict[str, Samples]:
-    """Measures steps in which all requests decode, for each connector in turn."""
+    """Times steps in which all requests decode, for each connector in turn, and counts calls."""
     shape = Shape(
         tokens=DECODE_PROMPT_TOKENS,
         requests=DECODING,
-        blocks=DECODING * (DECODE_PROMPT_TOKENS + rounds + 64) // 16 + 1024,
+        blocks=DECODING * (DECODE_PROMPT_TOKENS + rounds + _COUNTED_STEPS + 64) // 16 + 1024,
     )
     with contextlib.ExitStack() as stack:
         engines = {}
@@ -171,7 +175,7 @@ def measure_decode(makers: Sequence[Callable[[], Connector]], rounds: int) -> di
             engines[peer.name] = engine = PlaneEngine(peer, shape)
             stack.callback(engine.close)
             for _ in range(DECODING):
-                engine.add(DECODE_PROMPT_TOKENS, outputs=rounds + 32)
+                engine.add(DECODE_PROMPT_TOKENS, outputs=rounds + _COUNTED_STEPS + 32)
             # These steps compute the prompts and store them.
             for _ in range(8):
                 engine.step()
@@ -185,9 +189,33 @@ def measure_decode(makers: Sequence[Callable[[], Connector]], rounds: int) -> di
             name: {
                 DECODE: list(engine.took_us[PLAN]),
                 EMPTY_BYTES: [float(len(pickle.dumps(engine.metadata, pickle.HIGHEST_PROTOCOL)))],
+                # Last, because counting slows the steps down.
+                DECODE_CALLS: _calls_of_steps(engine),
             }
             for name, engine in engines.items()
         }
+
+
+def _calls_of_steps(engine: PlaneEngine) -> list[float]:
+    """Runs steps, and counts the calls into Python and C with which the connector plans each."""
+    plan, counts = getattr(engine.connector, PLAN).__wrapped__, []
+
+    def count(_frame: object, event: str, _argument: object) -> None:
+        counts[-1] += event in {"call", "c_call"}
+
+    def counted(output: Any) -> Any:
+        counts.append(0.0)
+        before = sys.getprofile()
+        sys.setprofile(count)
+        try:
+            return plan(output)
+        finally:
+            sys.setprofile(before)
+
+    with mock.patch.object(engine.connector, PLAN, counted):
+        for _ in range(_COUNTED_STEPS):
+            engine.step()
+    return counts
 
 
 def measure_waiting(tokens: int, rounds: int) -> Samples:

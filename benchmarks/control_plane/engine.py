@@ -253,6 +253,7 @@ class PlaneEngine(Engine):
     def _time(self, hook: str) -> None:
         inner = getattr(self.connector, hook)
 
+        @functools.wraps(inner)
         def timed(*arguments: Any) -> Any:
             # The clock counts only this thread's processor time: no other load, and no waiting.
             begin_s = time.thread_time()

@@ -4,8 +4,8 @@
 python benchmarks/control_plane.py [--quick | --full | --queue | --lost | --hosts | --turn]
 
 vLLM's real scheduler calls each connector, but no model runs. Times are processor time of the
-calling thread. Each ratio divides times of the same round. The exit status is 1 if a ratio exceeds
-its limit in nine rounds of ten.
+calling thread. Each ratio divides times of the same round. The exit status is 1 if a ratio, or the
+number of calls in a decode step, exceeds its limit in nine rounds of ten.
 """
 
 import argparse
@@ -27,8 +27,8 @@ from benchmarks.control_plane.hosts import RANKS, measure_lookups
 from benchmarks.control_plane.long_queue import measure_steps
 from benchmarks.control_plane.lost_queue import measure_lost
 from benchmarks.control_plane.ours import Umbp, UmbpInProcess, UmbpOnSockets
-from benchmarks.control_plane.peers import PEERS, InTree, Offloading, SimpleCpu, usable
-from benchmarks.control_plane.report import Judged, bars, ratio, table
+from benchmarks.control_plane.peers import PEERS, InTree, SimpleCpu, usable
+from benchmarks.control_plane.report import Judged, at_most, bars, ratio, table
 from benchmarks.control_plane.waiting_hit import KINDS, measure_waiting_hits, name_of
 from lab.releases import vllm_is_before
 
@@ -41,13 +41,8 @@ GROWING = {Umbp.name: cases.GROWING, UmbpOnSockets.name: (cases.MISS, cases.HIT)
 """Hooks whose time must not grow faster than the prompt. Sockets matter only for lookups."""
 AGAIN_MAX = 1 / 100
 """Highest allowed time to ask again about a request, against the fastest other connector."""
-DECODE_MAX = {
-    SimpleCpu.name: 0.13,
-    Offloading.name: 1 / 10,
-    # Before vLLM 0.36, this connector's time grew with the square of the number of requests.
-    InTree.name: 1 / 10 if vllm_is_before(0, 36) else 0.73,
-}
-"""Highest allowed time for a decode step, as a part of its time with another connector."""
+DECODE_CALLS_MAX = 80
+"""Most calls allowed in a decode step. Its time depends too much on the processor's caches."""
 SUBMIT_MAX = 1 / 20
 QUEUE_MAX = 1.3
 """Highest allowed time for a step with a long queue, against the fastest other connector."""
@@ -211,16 +206,7 @@ def judge(results: Results, plan: Plan) -> list[Judged]:
         for name, limit in REQUEST_MAX.items()
         if name in mine
     ]
-    judged += [
-        ratio(
-            f"a step in which {cases.DECODING} requests decode, against {name}",
-            DECODE_MAX[name],
-            results.decode[Umbp.name][cases.DECODE],
-            samples[cases.DECODE],
-        )
-        for name, samples in results.decode.items()
-        if name != Umbp.name
-    ]
+    judged.append(judge_decode(results.decode[Umbp.name]))
     again = {name: samples[cases.AGAIN] for name, samples in mine.items()}
     judged += _against_fastest("a waiting request, asked about again", AGAIN_MAX, again)
     judged.append(
@@ -243,6 +229,12 @@ def judge(results: Results, plan: Plan) -> list[Judged]:
         if results.waiting_hits
     ]
     return judged + _judge_queue(results.queue, plan) + _growth(results, plan)
+
+
+def judge_decode(samples: cases.Samples) -> Judged:
+    """Compares the calls in umbp's decode steps with their limit."""
+    name = f"calls in a step in which {cases.DECODING} requests decode"
+    return at_most(name, DECODE_CALLS_MAX, samples[cases.DECODE_CALLS])
 
 
 def _request_us(samples: cases.Samples) -> list[float]:
@@ -298,6 +290,11 @@ def report(results: Results, plan: Plan) -> list[str]:
         f"\n{cases.DECODE}, {cases.DECODING} requests",
         {name: values[cases.DECODE] for name, values in decode.items()},
         "µs",
+    )
+    lines += bars(
+        f"\n{cases.DECODE_CALLS}",
+        {name: values[cases.DECODE_CALLS] for name, values in decode.items()},
+        "calls",
     )
     lines += bars(
         f"\n{cases.EMPTY_BYTES}",

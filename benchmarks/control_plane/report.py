@@ -12,7 +12,7 @@ _BAR_CHARACTERS = 40
 
 @attrs.frozen
 class Judged:
-    """A ratio with a limit.
+    """A ratio or a count with a limit.
 
     Attributes:
         name: Its name in the output.
@@ -54,6 +54,11 @@ def format_number(value: float) -> str:
 def ratio(name: str, limit: float, mine: Sequence[float], other: Sequence[float]) -> Judged:
     """Divides each sample by the one of the same round, which cancels the machine's speed."""
     each = [one / its_pair for one, its_pair in zip(mine, other, strict=True)]
+    return at_most(name, limit, each)
+
+
+def at_most(name: str, limit: float, each: Sequence[float]) -> Judged:
+    """Compares one value of each round with a limit."""
     low, median, high = map(float, np.percentile(each, (10, 50, 90)))
     return Judged(name, median, limit, (low, high))
 

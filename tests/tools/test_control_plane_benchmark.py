@@ -12,6 +12,7 @@ import attrs
 import pytest
 
 from lab.releases import vllm_is_before
+from umbp.connector.scheduler.stores import StorePlanner
 
 pytestmark = pytest.mark.xslow
 
@@ -95,7 +96,11 @@ def made_up(plane: ModuleType, cases: ModuleType, long_us: float = 170.0) -> Any
     requests[1, 1, plane.SHORT]["umbp, sockets"] = own
     grown = {name: [long_us] for name in cases.GROWING}
     requests[1, 1, plane.LONG] = {"umbp": grown, "umbp, sockets": grown}
-    decode = {"umbp": {cases.DECODE: [9.0]}, "Offloading": {cases.DECODE: [100.0]}}
+    # The time of a decode step has no limit.
+    decode = {
+        "umbp": {cases.DECODE: [900.0], cases.DECODE_CALLS: [plane.DECODE_CALLS_MAX]},
+        "Offloading": {cases.DECODE: [100.0], cases.DECODE_CALLS: [1.0]},
+    }
     store = {cases.SUBMIT: [1.0], cases.REFERENCE: [20.0]}
     return plane.Results(requests, decode, {cases.WAITING: [3.0]}, store, ["v0: not here"])
 
@@ -128,7 +133,7 @@ def test_every_target_can_be_missed(plane: ModuleType, cases: ModuleType) -> Non
         cases.STORE: [9.0],
         cases.HIT: [9.0],
     }
-    results.decode["umbp"][cases.DECODE] = [11.0]
+    results.decode["umbp"][cases.DECODE_CALLS] = [plane.DECODE_CALLS_MAX + 1]
     results.requests[1, 1, plane.SHORT]["umbp"][cases.AGAIN] = [5.1]
     results.store[cases.SUBMIT] = [1.1]
     assert len(missed(plane, results)) == 5 + len(cases.GROWING) + 2
@@ -179,6 +184,23 @@ def test_a_block_takes_40_bytes_of_metadata_at_most(plane, cases):
     shape = plane.Shape(tokens=plane.SHORT)
     samples = cases.measure_requests({shape: [plane.Umbp]}, 1)[shape]["umbp"]
     assert 32 < max(samples[cases.PER_BLOCK_BYTES]) <= 40
+
+
+@pytest.mark.parametrize("is_planted", [False, True])
+def test_a_call_for_each_request_exceeds_the_limit_of_a_decode_step(
+    plane, cases, monkeypatch, is_planted
+):
+    filled = StorePlanner.filled
+
+    def with_calls(planner, output):
+        for request_id in output.num_scheduled_tokens:
+            len(request_id)
+        return filled(planner, output)
+
+    if is_planted:
+        monkeypatch.setattr(StorePlanner, "filled", with_calls)
+    judged = plane.judge_decode(cases.measure_decode([plane.Umbp], 1)["umbp"])
+    assert judged.verdict == ("MISSED" if is_planted else "kept"), judged.line()
 
 
 def test_short_and_long_prompts_take_turns(plane, cases, monkeypatch):
