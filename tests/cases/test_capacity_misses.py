@@ -159,6 +159,34 @@ def test_a_short_question_behind_a_long_system_prompt_counts(start):
     assert returned(engine, system + prompt(1, 13)) == (960, 960, 12)
 
 
+@pytest.mark.parametrize("kind", [ModelKind.WINDOW, ModelKind.SLIDING])
+def test_a_second_question_misses_what_a_pool_without_a_limit_restores(start, kind):
+    unlimited, empty = (start(kind=kind, retention_tokens=0) for _ in range(2))
+    first, second = (prompt(0, 700) + prompt(seed, 45) for seed in (1, 2))
+    for engine, forget in ((unlimited, SimEngine.forget), (empty, lose_all)):
+        serve(engine, first)
+        forget(engine)
+    assert returned(unlimited, second) == (680, 680, 0)
+    assert returned(empty, second) == (0, 0, 680)
+
+
+@pytest.mark.xslow
+@pytest.mark.skipif(vllm_is_before(0, 35), reason="these models need vLLM 0.35")
+@pytest.mark.parametrize("has_drafter", [False, True])
+@pytest.mark.parametrize("family", ["Gemma 4", "Llama 4", "DeepSeek-V4"])
+def test_a_second_question_hits_with_the_windows_of_real_models(family, has_drafter):
+    groups = plan_of(family)["groups"][0].kv_cache_config
+    options = {"max_tokens": 12_800, "step_tokens": 2048}
+    if has_drafter:
+        drafter = plan_of("Kimi K3 on two stages")["drafter"]
+        options |= {"drafter": drafter, "hash_lookahead_tokens": 1}
+    world = SimWorld(family_model(groups, requests=2, **options), capacity_objects=ROOMY)
+    with contextlib.closing(SimEngine(world)) as engine:
+        serve(engine, prompt(0, 11_500) + prompt(1, 700))
+        engine.forget()
+        assert returned(engine, prompt(0, 11_500) + prompt(2, 100))[0] > 11_000
+
+
 def test_a_new_prompt_is_no_miss_only_if_the_engine_sees_all_requests(start, monkeypatch):
     alone = start()
     monkeypatch.setattr("umbp.connector.setup._open_history", lambda *_, **__: None)

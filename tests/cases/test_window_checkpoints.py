@@ -69,6 +69,59 @@ def test_the_third_question_on_a_document_resumes_at_its_end(kind, options):
     assert found == [0, 0, 160, 160]
 
 
+@pytest.mark.parametrize("kind", [ModelKind.WINDOW, ModelKind.SLIDING])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"async_scheduling": True}, {"step_tokens": 19}, {"hash_lookahead_tokens": 1}],
+    ids=str,
+)
+def test_the_second_question_on_a_document_resumes_before_the_first(kind, options):
+    if "hash_lookahead_tokens" in options and vllm_is_before(0, 35):
+        pytest.skip("hashes look ahead since vLLM 0.35")
+    engine, document = start(kind, **options), text(700, "document")
+    # The first prompt has a checkpoint 46 tokens before its last 16.
+    assert [restored(engine, document + text(45, question)) for question in "ab"] == [0, 680]
+
+
+@pytest.mark.parametrize(("question", "lost"), [(30, 8), (100, 84), (160, 28), (220, 296)])
+def test_a_long_document_has_checkpoints_for_short_and_long_questions(question, lost):
+    engine = start(max_tokens=3000, num_blocks=1600, step_tokens=512)
+    document = text(2600, "document")
+    serve(engine, document + text(question, "first"), 1)
+    # The longest question finds only the regular checkpoint at 2,304.
+    assert restored(engine, document + text(9, "second")) == 2600 - lost
+
+
+@pytest.mark.parametrize("is_on_gpu", [False, True])
+@pytest.mark.parametrize(("known", "resumed"), [(1200, 1564), (1320, 1536)])
+def test_only_a_prompt_of_which_a_quarter_is_new_expects_a_second_question(
+    is_on_gpu, known, resumed
+):
+    engine, document = start(max_tokens=2000, num_blocks=1200), text(1580, "document")
+    serve(engine, document[: known + 1], 1)
+    if not is_on_gpu:
+        engine.forget()
+    assert serve(engine, document + text(28, "first"), 1)[0] == known
+    assert restored(engine, document + text(28, "second")) == resumed
+
+
+def test_a_prompt_that_shows_where_a_document_ends_gets_no_other_checkpoint_before_it():
+    engine, document = start(), text(700, "document")
+    serve(engine, document + text(200, "first"), 1)
+    before = stored_blocks(engine)[WINDOW]
+    assert restored(engine, document + text(32, "second")) == 384
+    assert stored_blocks(engine)[WINDOW] - before == 3 + 7
+
+
+@pytest.mark.parametrize(("kind", "resumed"), [(ModelKind.WINDOW, 384), (ModelKind.SLIDING, 680)])
+def test_a_pool_that_gives_up_full_attention_has_no_room_for_questions(monkeypatch, kind, resumed):
+    engine, document = start(kind), text(700, "document")
+    policy = engine.connector.scheduler_side.retention.policy
+    monkeypatch.setattr(policy, "choose_mode", lambda: None)
+    policy.is_exclusive = True
+    assert [restored(engine, document + text(45, question)) for question in "ab"] == [0, resumed]
+
+
 @pytest.mark.parametrize("kind", [ModelKind.WINDOW, ModelKind.HYBRID])
 def test_a_document_behind_a_system_prompt_gets_a_checkpoint_after_a_load(kind):
     engine, system, document = start(kind), text(80, "system"), text(120, "document")
@@ -90,8 +143,8 @@ def test_the_pool_may_reach_further_than_the_gpus_attention(kind):
 def test_a_long_prompt_stores_windows_at_its_end_and_at_intervals():
     engine, prompt = start(), text(901, "prompt")
     serve(engine, prompt, 1)
-    # Windows end at 384 and 768, and at each of the last five blocks.
-    assert stored_blocks(engine) == {FULL: 225, WINDOW: 3 + 3 + 7}
+    # Windows end at 384 and 768, at 828 for a question, and at each of the last five blocks.
+    assert stored_blocks(engine) == {FULL: 225, WINDOW: 3 + 3 + 3 + 7}
     found = [restored(engine, prompt[:at] + text(9, at)) for at in (383, 700, 800)]
     assert found == [0, 384, 768]
 
@@ -106,7 +159,7 @@ def test_the_pool_keeps_the_windows_that_vllm_is_told_to_retain(retention, expec
 def test_without_full_attention_a_prompt_stores_windows_at_its_end_and_at_intervals():
     engine, prompt = start(ModelKind.SLIDING), text(901, "prompt")
     serve(engine, prompt, 1)
-    assert stored_blocks(engine) == {WINDOW: 3 + 3 + 7}
+    assert stored_blocks(engine) == {WINDOW: 3 + 3 + 3 + 7}
     found = [restored(engine, prompt[:at] + text(30, at)) for at in (383, 800, 890)]
     assert found == [0, 768, 888]
 
@@ -226,6 +279,8 @@ def test_an_output_is_restored_although_a_drafter_drops_a_block(
     document = text(160, "document")
     found = [restored(engine, document + text(27, question)) for question in range(3)]
     assert found == [0, 0, 156]
+    document = text(700, "long document")
+    assert [restored(engine, document + text(45, question)) for question in "ab"] == [0, 676]
 
 
 @pytest.mark.slow

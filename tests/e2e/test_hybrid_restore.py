@@ -57,6 +57,27 @@ def test_restored_where_a_local_hit_ends_with_equal_output(
         assert len(set(restored.tokens)) > 10
 
 
+@pytest.mark.parametrize(
+    "hybrid",
+    ["gemma", *(pytest.param(name, marks=pytest.mark.xslow) for name in ("mistral", "llama4"))],
+    indirect=True,
+    scope="module",
+)
+def test_the_second_question_on_a_document_is_restored_with_equal_output(engine, hybrid):
+    document = prompt(1770, seed=80)
+    first, second = (document + prompt(150, seed=seed) for seed in (81, 82))
+    # vLLM's own hit ends where umbp's will, so both are rounded alike.
+    engine.answer(document[:1761])
+    cached = engine.answer(second)
+    assert engine.reset_all()
+    engine.answer(first)
+    assert engine.reset_local()
+    restored = engine.answer(second)
+    assert (restored.local_tokens, restored.external_tokens) == (0, cached.local_tokens)
+    assert restored.tokens == cached.tokens
+    assert len(set(restored.tokens)) > 10
+
+
 def test_two_continuations_that_arrive_together(engine, engines, settings, hybrid):
     """The second one's hit ends inside the block into which vLLM copies the first one's."""
     if hybrid.name != "lfm":

@@ -18,7 +18,7 @@ import numpy as np
 from umbp.backends.base import Int64Array
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.connector.kv.windows import WindowCheckpoints
-from umbp.sizing.curve import HitCurve, Stack
+from umbp.sizing.curve import HitCurve, Stack, numbered_blocks
 from umbp.sizing.gpu import PrefixCache, unshared_blocks
 from umbp.sizing.log import Log, LoggedRequest, PackedKeys, Progress, quiet, tracked
 
@@ -37,14 +37,15 @@ def keep_states(
     cached: set[bytes] = set()
     latest: set[bytes] = set()
     requests, hits, kept = [], [], []
-    for request in tracked(log.requests, "replaying the GPU", progress):
+    replayed = tracked(log.requests, "replaying the GPU", progress)
+    for request, questions in zip(replayed, _questions(log, sizes), strict=True):
         keys = request.keys[: request.kv_tokens // unit * unit // size]
         reusable = keys[: log.reusable_blocks(request)]
         shared = len(reusable) if sizes.has_only_windows else gpu.hit(reusable)
         ends = (end for end in range(shared, 0, -1) if keys[end - 1] in cached)
         hit = next((end for end in ends if cached.issuperset(keys[max(end - span, 0) : end])), 0)
         fork = _fork(shared, sizes, size) if shared > hit and not sizes.has_only_windows else 0
-        states = _states({*_positions(request, sizes), fork}, sizes, size)
+        states = _states({*_positions(request, sizes), *questions, fork}, sizes, size)
         # vLLM itself keeps no window of an output.
         last = (request.prompt_tokens - 1) // unit * unit
         on_gpu = _states({last, fork}, sizes, size) if sizes.window_tokens else states
@@ -80,6 +81,24 @@ def _fork(shared_blocks: int, sizes: PoolSizes, size: int) -> int:
     return shared_blocks * size // sizes.block_tokens * sizes.block_tokens
 
 
+def _rule(sizes: PoolSizes) -> WindowCheckpoints:
+    """Returns the engines' rule for the checkpoints of a model with windows."""
+    return WindowCheckpoints(sizes.unit_tokens, sizes.interval_tokens, sizes.slack_tokens, {})
+
+
+def _questions(log: Log, sizes: PoolSizes) -> Iterator[set[int]]:
+    """Yields each request's checkpoints before a question, if no earlier prefix is lost."""
+    if not sizes.window_tokens:
+        yield from (set() for _ in log.requests)
+        return
+    blocks, count = numbered_blocks(log)
+    rule, is_known = _rule(sizes), np.zeros(count, dtype=bool)
+    for request, own in zip(log.requests, blocks, strict=True):
+        known = int(np.count_nonzero(is_known[own])) * log.block_tokens
+        yield rule.of_questions(request.prompt_tokens, known)
+        is_known[own] = True
+
+
 def _positions(request: LoggedRequest, sizes: PoolSizes) -> Iterator[int]:
     """Yields the positions at which a request leaves a state, whatever the caches hold."""
     block, unit, prompt = sizes.block_tokens, sizes.unit_tokens, request.prompt_tokens
@@ -89,7 +108,7 @@ def _positions(request: LoggedRequest, sizes: PoolSizes) -> Iterator[int]:
         if end // block > prompt // block:
             yield end // block * block
         return
-    checkpoints = WindowCheckpoints(unit, sizes.interval_tokens, sizes.slack_tokens, {})
+    checkpoints = _rule(sizes)
     yield from checkpoints.of_prompt(prompt)
     yield from checkpoints.regular(0, end)
     # vLLM may have freed the last window's first blocks, but the prompt's window may cover them.
@@ -207,7 +226,12 @@ class StateCurve(HitCurve):
             not self._sizes.has_only_windows or blocks[fork // size - 1] in self._kept
         ):
             states |= _states([fork], self._sizes, size)
-        return states, runs[-1][0] + runs[-1][1] if runs else 0
+        # A pool that has lost the prefix gets a checkpoint before the question, which serves alike.
+        has_windows = bool(self._sizes.window_tokens)
+        questions = _rule(self._sizes).of_questions(len(blocks) * size, 0) if has_windows else ()
+        if not runs or (questions and min(questions) <= shared * size):
+            return states, 0
+        return states, runs[-1][0] + runs[-1][1]
 
     def _use(self, stack: Stack, index: int, blocks: Int64Array, rank: int, stored: int) -> None:
         super()._use(stack, index, blocks, rank, stored)

@@ -76,7 +76,26 @@ def test_a_pool_that_has_lost_the_document_keeps_no_state_for_the_third_question
 def test_windows_that_overlap_share_their_room_and_serve_a_hit_between_their_ends():
     curve = curve_of(log_of([range(20), range(24), [*range(22), 100]]), WINDOWS)
     assert curve.unlimited_tokens == (20 + 22) * 16
-    assert curve.block_count == 25 + (5 + 4 + 1) * 5
+    # The first prompt has two more parts for a question.
+    assert curve.block_count == 25 + (2 + 5 + 4 + 1) * 5
+
+
+@pytest.mark.parametrize(("question_blocks", "restored"), [(4, 74), (6, 75), (8, 0)])
+def test_a_second_question_resumes_before_a_first_that_is_short_enough(question_blocks, restored):
+    log = log_of([[*range(76), *range(at, at + question_blocks)] for at in (100, 200)])
+    assert curve_of(log, WINDOWS).unlimited_tokens == restored * 16
+
+
+def test_a_turn_that_adds_little_leaves_no_window_for_a_question():
+    _, _, (first, second) = keep_states(log_of([range(70), range(90)]), WINDOWS, 0)
+    assert (min(first), min(second)) == (61, 86)
+
+
+def test_a_pool_that_has_lost_the_document_gets_a_window_for_the_third_question():
+    first, *later = ([*range(76), *range(at, at + 4)] for at in (100, 200, 300))
+    curve = curve_of(log_of([first, range(1000, 1090), *later]), WINDOWS, is_lru=True)
+    # Each prompt takes about 80 + 10 * 5 blocks.
+    assert [curve.restored_tokens(blocks) for blocks in (150, 300)] == [76 * 16, (74 + 76) * 16]
 
 
 def test_a_long_prompt_has_windows_at_regular_intervals():
@@ -101,7 +120,7 @@ def test_with_only_windows_both_caches_need_room_only_for_the_last_ones():
     log = log_of([range(50), range(100, 150), range(51)])
     assert [keep_states(log, sizes, blocks * 16)[1][2] for blocks in (7, 8)] == [0, 50]
     curve, part_bytes = curve_of(log, sizes), 5 * 16
-    assert [curve.restored_tokens(parts * part_bytes) for parts in (9, 12)] == [0, 50 * 16]
+    assert [curve.restored_tokens(parts * part_bytes) for parts in (17, 20)] == [0, 50 * 16]
 
 
 @pytest.mark.parametrize(("question_blocks", "restored"), [(3, 10 * 16), (6, 0)])

@@ -30,12 +30,23 @@ _SLACK_UNITS, SLACK_TOKENS_MAX = 4, 64
 """Limits on the stretch before a prompt's end that gets further checkpoints: in multiples of the
 alignment, and in tokens. Such checkpoints cost little, because their windows overlap."""
 
+_PROMPT_TO_NEW: Final = 4
+"""A prompt may be a document with a question if at least one in so many of its tokens is new.
+That leaves out most turns of agents, which the next turn only continues."""
+
+_NEW_TO_QUESTION: Final = 16
+"""The longest question that gets a checkpoint has one token for so many new ones."""
+
+_QUESTION_STEP: Final = 8
+"""Each further checkpoint is for a question so many times shorter, so that it recomputes less."""
+
 
 @attrs.frozen
 class WindowCheckpoints:
     """Chooses the token positions whose sliding windows are stored, so that a hit can end there.
 
-    These *checkpoints* lie at regular intervals, near a prompt's end, and in the output.
+    These *checkpoints* lie at regular intervals, near a prompt's end, before the question that may
+    end a document, and in the output.
 
     Attributes:
         unit_tokens: The alignment: the lcm of the block sizes. Each checkpoint is a multiple of it.
@@ -48,6 +59,8 @@ class WindowCheckpoints:
             would only mislead the next turn, which would keep a window where it seems to diverge.
         is_dense_in_outputs: The output has a checkpoint at each multiple of the alignment, instead
             of one at its end.
+        before_questions: Whether a hit could end before a question. Beside recurrent state it
+            cannot, because vLLM keeps no state there.
     """
 
     unit_tokens: int
@@ -56,6 +69,7 @@ class WindowCheckpoints:
     counts: Mapping[int, int] = attrs.field(hash=False)
     in_outputs: bool = True
     is_dense_in_outputs: bool = False
+    before_questions: bool = True
 
     @classmethod
     def of(
@@ -101,7 +115,7 @@ class WindowCheckpoints:
         slack = max(slack, _TEMPLATE_TOKENS) + drops_unit * unit
         in_outputs = bool(interval) or longest >= unit
         interval = math.ceil(tokens / unit) * unit
-        return cls(unit, interval, slack, counts, in_outputs, drops_unit and not states)
+        return cls(unit, interval, slack, counts, in_outputs, drops_unit and not states, not states)
 
     def of_prompt(self, prompt_tokens: int, shared_tokens: int = 0) -> set[int]:
         """Returns the checkpoints near a prompt's end, and the last one within ``shared_tokens``.
@@ -114,6 +128,22 @@ class WindowCheckpoints:
             *range(first, prompt_tokens + 1, self.unit_tokens),
             self.floor(shared_tokens),
         }
+        return checkpoints - {0}
+
+    def of_questions(self, prompt_tokens: int, known_tokens: int) -> set[int]:
+        """Returns the checkpoints that let a second question on a document hit.
+
+        The tokens after ``known_tokens`` are new, and may be a document with a question of unknown
+        length. For 32,000 of them, the checkpoints lie 2,000 and 250 tokens before a slack of 64.
+        Each adds its distance in tokens of windows, or one window if that is less.
+        """
+        new = prompt_tokens - known_tokens
+        if not self.before_questions or new * _PROMPT_TO_NEW < prompt_tokens:
+            return set()
+        checkpoints, distance = set(), new // _NEW_TO_QUESTION
+        while distance > self.slack_tokens:
+            checkpoints.add(self.floor(max(0, prompt_tokens - self.slack_tokens - distance)))
+            distance //= _QUESTION_STEP
         return checkpoints - {0}
 
     def of_output(self, begin_tokens: int, end_tokens: int) -> range:

@@ -18,6 +18,7 @@ from umbp.connector.reporting.metric_table import CAUSES, PAUSES_S, RESULTS, pre
 from umbp.connector.scheduler import facts
 from umbp.connector.scheduler.admission_options import AdmissionOptions
 from umbp.connector.scheduler.request_limits import store_limit
+from umbp.connector.scheduler.stores import prompt_checkpoints
 from umbp.connector.scheduler.views import BlockTable, Request, StateOffer
 from umbp.fsm import RequestContext
 
@@ -123,7 +124,7 @@ class CapacityMisses:
             seen = {at for at in seen if prompt - self._window_tokens < at <= prompt}
         checkpoints = {resumed and resumed + self._draft_tokens, *self._passed.pop(context, ())}
         checkpoints.update(
-            seen if self._is_dense else self._checkpoints(request, table, resumed, end)
+            seen if self._is_dense else self._checkpoints(context, table, resumed, end)
         )
         unit = self._rules.hash_tokens
         if sampled := [at for at in seen | checkpoints if 0 < at <= end and at % unit == 0]:
@@ -176,7 +177,7 @@ class CapacityMisses:
             back += max(self._block_tokens, back // 2)
 
     def _checkpoints(
-        self, request: Request, table: BlockTable, begin: int, end: int
+        self, context: RequestContext, table: BlockTable, begin: int, end: int
     ) -> Iterator[int]:
         """Yields the token positions at which a request's windows or last state let a hit end.
 
@@ -185,12 +186,13 @@ class CapacityMisses:
         """
         rules, checkpoints, own = self._rules, self._rules.checkpoints, set()
         if checkpoints is not None:
-            own = checkpoints.of_prompt(request.num_prompt_tokens)
+            own = prompt_checkpoints(checkpoints, context)
         if checkpoints is not None and not rules.has_state:
             ends = *own, *checkpoints.regular(begin, end)
             yield from (at + self._draft_tokens for at in ends if at > begin)
         if rules.has_last_checkpoint and end > begin:
-            yield rules.last_checkpoint_parts(request, table, end, own)[0] + self._draft_tokens
+            last, _ = rules.last_checkpoint_parts(context.source, table, end, own)
+            yield last + self._draft_tokens
         elif checkpoints is not None and checkpoints.is_dense_in_outputs:
             yield self._floor(end)
 

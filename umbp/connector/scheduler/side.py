@@ -262,7 +262,7 @@ class SchedulerSide:
             reuse=self._reuse,
             lost=lost,
         )
-        self._planner = StorePlanner(core, rules, self._pins, self._lazy)
+        self._planner = StorePlanner(core, rules, self._pins, self.retention.policy, self._lazy)
         self._stores = StepStores(
             driver=self._driver,
             rules=rules,

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from umbp.connector.kv.groups import GroupRules
+from umbp.connector.kv.windows import WindowCheckpoints
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request, StateOffer
@@ -22,9 +23,23 @@ from umbp.fsm import (
     StorePostponed,
     StoreResumed,
 )
+from umbp.retention.policy import RetentionPolicy
 
 _BATCH_TOKENS: Final = 256
 """How many tokens of decode KV one store collects, to avoid many tiny transfers."""
+
+
+def prompt_checkpoints(
+    checkpoints: WindowCheckpoints, context: RequestContext, *, with_questions: bool = True
+) -> set[int]:
+    """Returns the checkpoints in the part of a request's prompt that may be stored."""
+    prompt = min(context.source.num_prompt_tokens, context.store_end_tokens)
+    shared = context.source.shared_prefix_boundary
+    own = checkpoints.of_prompt(prompt, shared)
+    if with_questions:
+        known = max(shared, context.local_tokens, context.hit_end_tokens)
+        own |= checkpoints.of_questions(prompt, known)
+    return own
 
 
 class StorePlanner:
@@ -36,11 +51,17 @@ class StorePlanner:
     """
 
     def __init__(
-        self, core: Core, rules: GroupRules, pins: BlockPins, lazy: LazyStores | None = None
+        self,
+        core: Core,
+        rules: GroupRules,
+        pins: BlockPins,
+        policy: RetentionPolicy,
+        lazy: LazyStores | None = None,
     ) -> None:
         self._core = core
         self._rules = rules
         self._pins = pins
+        self._policy = policy
         self._lazy = lazy
         self._full = {group.index for group in rules.groups if group.needs_all_blocks}
         # Whether a running request gives attention blocks back.
@@ -110,15 +131,16 @@ class StorePlanner:
     def _checkpoints(self, context: RequestContext, span: tuple[int, int]) -> set[int]:
         """Returns the token positions at which this request's sliding windows must be stored.
 
-        These checkpoints lie at the prompt's end, at the end of a prefix shared with another
-        prompt, and for some models in the output tokens of ``span``. Regular checkpoints are not
-        included.
+        These are the prompt's checkpoints, and for some models those in the output tokens of
+        ``span``. Regular checkpoints are not included.
         """
-        request, checkpoints = context.source, self._rules.checkpoints
+        checkpoints = self._rules.checkpoints
         if checkpoints is None:
             return set()
-        prompt = min(request.num_prompt_tokens, context.store_end_tokens)
-        own = checkpoints.of_prompt(prompt, request.shared_prefix_boundary)
+        prompt = min(context.source.num_prompt_tokens, context.store_end_tokens)
+        # A pool that gives up full attention for room would lose more hits than questions gain.
+        is_short = self._policy.is_exclusive and bool(self._full)
+        own = prompt_checkpoints(checkpoints, context, with_questions=not is_short)
         return own.union(checkpoints.of_output(max(prompt, span[0]), span[1]))
 
     def _store_checkpoint(
