@@ -83,8 +83,8 @@ def test_the_second_question_on_a_document_resumes_before_the_first(kind, option
     assert [restored(engine, document + text(45, question)) for question in "ab"] == [0, 680]
 
 
-@pytest.mark.parametrize(("question", "lost"), [(30, 8), (100, 84), (160, 28), (220, 296)])
-def test_a_long_document_has_checkpoints_for_short_and_long_questions(question, lost):
+@pytest.mark.parametrize(("question", "lost"), [(30, 152), (100, 84), (160, 28), (220, 296)])
+def test_a_long_document_has_a_checkpoint_before_a_longer_question(question, lost):
     engine = start(max_tokens=3000, num_blocks=1600, step_tokens=512)
     document = text(2600, "document")
     serve(engine, document + text(question, "first"), 1)

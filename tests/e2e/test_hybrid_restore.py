@@ -63,13 +63,14 @@ def test_restored_where_a_local_hit_ends_with_equal_output(
     indirect=True,
     scope="module",
 )
-def test_the_second_question_on_a_document_is_restored_with_equal_output(engine, hybrid):
+def test_the_second_question_on_a_document_is_restored_with_equal_output(engine, engines, settings):
     document = prompt(1770, seed=80)
     first, second = (document + prompt(150, seed=seed) for seed in (81, 82))
-    # vLLM's own hit ends where umbp's will, so both are rounded alike.
-    engine.answer(document[:1761])
-    cached = engine.answer(second)
-    assert engine.reset_all()
+    # The reference keeps all windows, so that its KV comes from the same steps and rounds alike.
+    arguments = {**settings.arguments, "prefix_cache_retention_interval": None}
+    plain = engines.start(attrs.evolve(settings, backend=None, arguments=arguments))
+    plain.answer(first)
+    cached = plain.answer(second)
     engine.answer(first)
     assert engine.reset_local()
     restored = engine.answer(second)

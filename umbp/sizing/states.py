@@ -38,14 +38,14 @@ def keep_states(
     latest: set[bytes] = set()
     requests, hits, kept = [], [], []
     replayed = tracked(log.requests, "replaying the GPU", progress)
-    for request, questions in zip(replayed, _questions(log, sizes), strict=True):
+    for request, question in zip(replayed, _questions(log, sizes), strict=True):
         keys = request.keys[: request.kv_tokens // unit * unit // size]
         reusable = keys[: log.reusable_blocks(request)]
         shared = len(reusable) if sizes.has_only_windows else gpu.hit(reusable)
         ends = (end for end in range(shared, 0, -1) if keys[end - 1] in cached)
         hit = next((end for end in ends if cached.issuperset(keys[max(end - span, 0) : end])), 0)
         fork = _fork(shared, sizes, size) if shared > hit and not sizes.has_only_windows else 0
-        states = _states({*_positions(request, sizes), *questions, fork}, sizes, size)
+        states = _states({*_positions(request, sizes), question, fork}, sizes, size)
         # vLLM itself keeps no window of an output.
         last = (request.prompt_tokens - 1) // unit * unit
         on_gpu = _states({last, fork}, sizes, size) if sizes.window_tokens else states
@@ -86,16 +86,16 @@ def _rule(sizes: PoolSizes) -> WindowCheckpoints:
     return WindowCheckpoints(sizes.unit_tokens, sizes.interval_tokens, sizes.slack_tokens, {})
 
 
-def _questions(log: Log, sizes: PoolSizes) -> Iterator[set[int]]:
-    """Yields each request's checkpoints before a question, if no earlier prefix is lost."""
+def _questions(log: Log, sizes: PoolSizes) -> Iterator[int]:
+    """Yields each request's checkpoint before a question, or 0, for a pool that loses nothing."""
     if not sizes.window_tokens:
-        yield from (set() for _ in log.requests)
+        yield from [0] * len(log.requests)
         return
     blocks, count = numbered_blocks(log)
     rule, is_known = _rule(sizes), np.zeros(count, dtype=bool)
     for request, own in zip(log.requests, blocks, strict=True):
         known = int(np.count_nonzero(is_known[own])) * log.block_tokens
-        yield rule.of_questions(request.prompt_tokens, known)
+        yield rule.before_question(request.prompt_tokens, known)
         is_known[own] = True
 
 
@@ -227,9 +227,9 @@ class StateCurve(HitCurve):
         ):
             states |= _states([fork], self._sizes, size)
         # A pool that has lost the prefix gets a checkpoint before the question, which serves alike.
-        has_windows = bool(self._sizes.window_tokens)
-        questions = _rule(self._sizes).of_questions(len(blocks) * size, 0) if has_windows else ()
-        if not runs or (questions and min(questions) <= shared * size):
+        sizes = self._sizes
+        question = sizes.window_tokens and _rule(sizes).before_question(len(blocks) * size, 0)
+        if not runs or 0 < question <= shared * size:
             return states, 0
         return states, runs[-1][0] + runs[-1][1]
 

@@ -35,10 +35,8 @@ _PROMPT_TO_NEW: Final = 4
 That leaves out most turns of agents, which the next turn only continues."""
 
 _NEW_TO_QUESTION: Final = 16
-"""The longest question that gets a checkpoint has one token for so many new ones."""
-
-_QUESTION_STEP: Final = 8
-"""Each further checkpoint is for a question so many times shorter, so that it recomputes less."""
+"""A question may have a token for so many new ones. The next one recomputes about that share.
+A larger share would take too much room: Gemma 3's windows are five times its full attention."""
 
 
 @attrs.frozen
@@ -59,8 +57,8 @@ class WindowCheckpoints:
             would only mislead the next turn, which would keep a window where it seems to diverge.
         is_dense_in_outputs: The output has a checkpoint at each multiple of the alignment, instead
             of one at its end.
-        before_questions: Whether a hit could end before a question. Beside recurrent state it
-            cannot, because vLLM keeps no state there.
+        in_documents: Whether a hit could end before a document's question. Beside recurrent state
+            it cannot, because vLLM keeps no state there.
     """
 
     unit_tokens: int
@@ -69,7 +67,7 @@ class WindowCheckpoints:
     counts: Mapping[int, int] = attrs.field(hash=False)
     in_outputs: bool = True
     is_dense_in_outputs: bool = False
-    before_questions: bool = True
+    in_documents: bool = True
 
     @classmethod
     def of(
@@ -130,21 +128,19 @@ class WindowCheckpoints:
         }
         return checkpoints - {0}
 
-    def of_questions(self, prompt_tokens: int, known_tokens: int) -> set[int]:
-        """Returns the checkpoints that let a second question on a document hit.
+    def before_question(self, prompt_tokens: int, known_tokens: int) -> int:
+        """Returns the checkpoint that lets a second question on a document hit, or 0.
 
         The tokens after ``known_tokens`` are new, and may be a document with a question of unknown
-        length. For 32,000 of them, the checkpoints lie 2,000 and 250 tokens before a slack of 64.
-        Each adds its distance in tokens of windows, or one window if that is less.
+        length. For 8,000 of them, the checkpoint lies 500 tokens before the slack. It adds that
+        many tokens of windows, or one window if that is less.
         """
         new = prompt_tokens - known_tokens
-        if not self.before_questions or new * _PROMPT_TO_NEW < prompt_tokens:
-            return set()
-        checkpoints, distance = set(), new // _NEW_TO_QUESTION
-        while distance > self.slack_tokens:
-            checkpoints.add(self.floor(max(0, prompt_tokens - self.slack_tokens - distance)))
-            distance //= _QUESTION_STEP
-        return checkpoints - {0}
+        distance = new // _NEW_TO_QUESTION
+        is_document = distance > self.slack_tokens and new * _PROMPT_TO_NEW >= prompt_tokens
+        if not (self.in_documents and is_document):
+            return 0
+        return self.floor(prompt_tokens - self.slack_tokens - distance)
 
     def of_output(self, begin_tokens: int, end_tokens: int) -> range:
         """Returns the checkpoints whose windows are stored while decoding fills a token range.

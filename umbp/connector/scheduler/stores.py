@@ -30,15 +30,15 @@ _BATCH_TOKENS: Final = 256
 
 
 def prompt_checkpoints(
-    checkpoints: WindowCheckpoints, context: RequestContext, *, with_questions: bool = True
+    checkpoints: WindowCheckpoints, context: RequestContext, *, with_question: bool = True
 ) -> set[int]:
     """Returns the checkpoints in the part of a request's prompt that may be stored."""
     prompt = min(context.source.num_prompt_tokens, context.store_end_tokens)
     shared = context.source.shared_prefix_boundary
+    known = max(shared, context.local_tokens, context.hit_end_tokens)
     own = checkpoints.of_prompt(prompt, shared)
-    if with_questions:
-        known = max(shared, context.local_tokens, context.hit_end_tokens)
-        own |= checkpoints.of_questions(prompt, known)
+    if with_question and (question := checkpoints.before_question(prompt, known)):
+        own.add(question)
     return own
 
 
@@ -140,7 +140,7 @@ class StorePlanner:
         prompt = min(context.source.num_prompt_tokens, context.store_end_tokens)
         # A pool that gives up full attention for room would lose more hits than questions gain.
         is_short = self._policy.is_exclusive and bool(self._full)
-        own = prompt_checkpoints(checkpoints, context, with_questions=not is_short)
+        own = prompt_checkpoints(checkpoints, context, with_question=not is_short)
         return own.union(checkpoints.of_output(max(prompt, span[0]), span[1]))
 
     def _store_checkpoint(
