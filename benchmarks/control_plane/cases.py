@@ -198,7 +198,8 @@ def measure_decode(makers: Sequence[Callable[[], Connector]], rounds: int) -> di
 
 def _calls_of_steps(engine: PlaneEngine) -> list[float]:
     """Runs steps, and counts the calls into Python and C with which the connector plans each."""
-    plan, counts = getattr(engine.connector, PLAN).__wrapped__, []
+    plan = getattr(engine.connector, PLAN).__wrapped__
+    counts: list[float] = []
 
     def count(_frame: object, event: str, _argument: object) -> None:
         counts[-1] += event in {"call", "c_call"}
