@@ -14,8 +14,10 @@ from lab.sim.engine import SimEngine
 from lab.sim.models import sim_model
 from lab.sim.options import EngineOptions
 from lab.sim.site import SimWorld
+from umbp.connector.metadata import DiskSpeed, WorkerMetadata
 from umbp.fsm import EpochRaised
 from umbp.retention.planner import Retention
+from umbp.retention.policy import RetentionPolicy
 from umbp.retention.proposals import Refill
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
@@ -100,12 +102,18 @@ def test_a_request_from_before_a_reset_leaves_no_record():
     assert not engine.connector.scheduler_side.retention._records
 
 
-@pytest.mark.parametrize("broken", ["queued", "started", "finished", "drained", "step", "stored"])
+@pytest.mark.parametrize(
+    "broken",
+    ["queued", "started", "finished", "drained", "step", "stored", "stores_decode_kv", "note_disk"],
+)
 def test_an_error_is_logged_once_and_the_engine_goes_on_restoring(broken, monkeypatch, caplog):
-    monkeypatch.setattr(Retention, broken, lambda *_, **__: 1 / 0)
-    engine = SimEngine(SimWorld(sim_model(EngineOptions())))
-    engine.connector.scheduler_side._link._strict = False
+    owner = Retention if hasattr(Retention, broken) else RetentionPolicy
+    monkeypatch.setattr(owner, broken, lambda *_, **__: 1 / 0)
+    engine = SimEngine(SimWorld(sim_model(EngineOptions(save_decode_cache=True))))
+    side = engine.connector.scheduler_side
+    side._link._strict = False
     with caplog.at_level(logging.WARNING, "umbp"):
+        side.take_worker_metadata(WorkerMetadata([], disks=(DiskSpeed(0, {}),)))
         for _ in range(2):
             request = engine.add(range(50), 2)
             engine.drain()

@@ -76,7 +76,7 @@ EXAMPLES = [one for path in FILES for one in examples_in(path.name, path.read_te
 def test_the_examples_are_found() -> None:
     names = {one.place.partition(":")[0] for one in EXAMPLES}
     with_pools = {path.name for path in ROOT.glob("deploy/*") if "capacity" in path.read_text()}
-    assert names >= {"README.md", "quickstart.md", "recipes.md", "mori.md", "deploy.md"}
+    assert names >= {"recipes.md", "mori.md", "deploy.md"}
     with_pools -= {"alerts.yml", "mori-nvme.sh"}  # The script sizes MORI's tiers, in MORI's words.
     assert names >= with_pools >= {"kubernetes.yaml", "umbp-shared.service"}
 

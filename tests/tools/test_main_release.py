@@ -41,7 +41,9 @@ def test_the_extra_and_the_manual_name_the_supported_releases() -> None:
 
 
 def test_images_have_the_newest_release() -> None:
-    tags = re.findall(r"vllm-(?:umbp|openai\S*):v?([\d.]+)", read("deploy/*", "docs/*.md"))
+    tags = re.findall(
+        r"vllm-(?:umbp:[\d.]+-vllm|openai\S*:v?)([\d.]+)", read("deploy/*", "docs/*.md")
+    )
     assert set(tags) == {vllm_release.pinned()}
 
 

@@ -259,8 +259,8 @@ class Fields:
             return [names.index(_SHORT_NAMES[field])]
         if field == "time":
             # A request has several times, and any of them will do.
-            usual = (_matches(names, [name]) for name in (_ARRIVAL_OF_DYNAMO, *NAMES[field]))
-            return next(filter(None, usual), [])[:1]
+            times = (_matches(names, [name]) for name in (_ARRIVAL_OF_DYNAMO, *NAMES[field]))
+            return next(filter(None, times), [])[:1]
         names = ["" if gen_ai.is_partial_count(name) else name for name in names]
         usual = _matches(names, NAMES[field][:1]) or _matches(names, NAMES[field])
         usual = [at for at in usual if not _SUM.search(names[at])] or usual

@@ -111,6 +111,14 @@ class RetentionLink:
             retention.stored(lease.request, lease.parts)
 
     @_costs_only_hits
+    def stores_decode_kv(self) -> bool:
+        return self._retention.policy.stores_decode_kv()
+
+    @_costs_only_hits
+    def note_disk(self, rank: int, size_ratio: float) -> None:
+        self._retention.policy.note_disk(rank, size_ratio)
+
+    @_costs_only_hits
     def note_reset(self) -> None:
         self._retention.pool_emptied()
 

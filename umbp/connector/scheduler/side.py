@@ -186,7 +186,7 @@ class SchedulerSide:
         cut = (one.block_tokens for one in rules.groups if one.is_fine and not one.is_state)
         self._options = attrs.evolve(
             self._options,
-            stores_decode_kv=self.retention.policy.stores_decode_kv,
+            stores_decode_kv=self._link.stores_decode_kv,
             copied_tokens=max(cut, default=1),
         )
         self._capacity_misses = CapacityMisses(
@@ -547,7 +547,7 @@ class SchedulerSide:
         if metadata.results:
             self._capacity_misses.transfers_ended()
         for speed in metadata.disks:
-            self.retention.policy.note_disk(speed.rank, speed.size_ratio)
+            self._link.note_disk(speed.rank, speed.size_ratio)
             self._capacity_misses.note_disk(speed.rank, is_readable=speed.is_readable)
             if self._disk is not None:
                 self._disk.note_speed(speed)

@@ -101,7 +101,7 @@ class LocalHits:
         If another connector got the longer hit, it would take it for one of all groups.
         """
         has_groups = hasattr(scheduler.kv_cache_manager.coordinator, "attention_groups")
-        may_change = full_groups and has_groups and _always_wins(connector, scheduler.connector)
+        may_change = full_groups and has_groups and always_wins(connector, scheduler.connector)
         return cls(scheduler, full_groups) if may_change else None
 
     def follow(self, listener: Callable[[Any, LocalHit], None]) -> None:
@@ -164,13 +164,13 @@ class LocalHits:
         self._patches.close()
 
 
-def _always_wins(connector: object, outer: Any) -> bool:
+def always_wins(connector: object, outer: Any) -> bool:
     """Returns whether ``outer`` is known to take any hit of ``connector``, whatever others have."""
     if outer is connector:
         return True
     if type(outer).__name__ != "MultiConnector":
         return False
-    if not _always_wins(connector, outer._connectors[0]):
+    if not always_wins(connector, outer._connectors[0]):
         return False
     # Without options, the first hit wins. With "load_policy": "range_aware", the longest does.
     extra = outer._kv_transfer_config.kv_connector_extra_config

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 from umbp.connector.vllm_compat.engine import preempts_failed_loads
 from umbp.connector.vllm_compat.exact_connectors import is_exact
 from umbp.connector.vllm_compat.listed import has_other_connector
+from umbp.connector.vllm_compat.local_hits import always_wins
 from umbp.connector.vllm_compat.patching import calling_object, intercept
 
 
@@ -30,6 +31,8 @@ def beside_other_connectors(
             patches.enter_context(_free_after_both_reports(scheduler, is_loading))
             for one in filter(_is_moriio_producer, _connectors(scheduler.get_kv_connector())):
                 patches.enter_context(_hide_loading_requests(one))
+            if first := _first_that_brings_states(scheduler.get_kv_connector()):
+                patches.enter_context(_keep_attention_for_pulls(scheduler, first))
             if not (can_undo_steps or preempts_failed_loads()):
                 patches.enter_context(_fail_spoiled_requests(scheduler))
         yield
@@ -86,6 +89,35 @@ def _connectors(connector: Any) -> Iterator[Any]:
 def _is_moriio_producer(connector: Any) -> bool:
     is_moriio = any(kind.__name__ == "MoRIIOConnector" for kind in type(connector).__mro__)
     return is_moriio and connector._kv_transfer_config.kv_role == "kv_producer"
+
+
+def _first_that_brings_states(outer: Any) -> Any:
+    """Returns the first connector if it wins, and only later ones deny it divergent hits."""
+    first = next((one for one in _connectors(outer) if not hasattr(one, "_connectors")), outer)
+    is_denied = not outer.supports_divergent_local_hybrid_hits
+    is_able = is_denied and first.supports_divergent_local_hybrid_hits
+    return first if is_able and always_wins(first, outer) else None
+
+
+def _keep_attention_for_pulls(
+    scheduler: Any, first: Any
+) -> contextlib.AbstractContextManager[None]:
+    """Lets a hybrid's decode engine keep its attention blocks when it pulls a prompt, as alone.
+
+    vLLM does that only if every connector supports it. Such a hit has no state at its end, so it
+    counts only if the first connector then loads, and no other one can win.
+    """
+
+    def search(plain: Callable[..., Any], /, request: Any, *limit: Any) -> Any:
+        if (request.kv_transfer_params or {}).get("do_remote_prefill"):
+            found = scheduler.kv_cache_manager.get_computed_blocks_for_connector(request, *limit)
+            _, tokens, _, has_diverged = found
+            offered = tokens - tokens % scheduler.block_size
+            if has_diverged and first.get_num_new_matched_tokens(request, offered)[0]:
+                return found
+        return plain(request, *limit)
+
+    return intercept(scheduler, "_get_local_prefix_cache_hit", search)
 
 
 @contextlib.contextmanager
