@@ -2,9 +2,10 @@
 """Decides whether a pool should be exclusive, and how far priorities may depart from plain LRU.
 
 The exclusive mode and priorities can both lose hits that LRU keeps. So a pool becomes exclusive
-only if LRU just misses prompts, and priorities may cost hits only if LRU misses them by far. Sizes
-are numbers of hashes, as in ``learning``: each stands for vLLM's ``hash_block_size`` tokens, and
-``gpu_size`` is vLLM's ``num_gpu_blocks`` in that measure. ``stack.py`` explains stack distances.
+only if LRU just misses prompts, or nearly does while requests queue. Priorities may cost hits only
+if LRU misses them by far. Sizes are numbers of hashes, as in ``learning``: each stands for vLLM's
+``hash_block_size`` tokens, and ``gpu_size`` is vLLM's ``num_gpu_blocks`` in that measure.
+``stack.py`` explains stack distances.
 """
 
 import math
@@ -19,6 +20,13 @@ NEARLY: Final = 0.8
 _GAIN_MIN: Final = 0.05
 """How many blocks of hits the exclusive mode must gain for each extra copy of a block. Copying a
 block takes about this share of the time to compute it."""
+
+_QUEUE_WEIGHT: Final = 5
+"""How many times a near miss counts while requests queue. Its prefill then delays all of them,
+whereas copies run beside the steps."""
+
+_QUEUE_RECENT: Final = 32
+"""Requests *queue* if over half of about this many recent ones have waited for another to end."""
 
 _RECENT: Final = 256
 """About how many recent requests that add or reuse blocks decide whether the pool is too small."""
@@ -47,8 +55,9 @@ class SizeJudge:
     """Decides from stack distances whether a pool is too small, and whether it should be exclusive.
 
     A reuse beyond the GPU is *in time* if its distance fits the pool, and otherwise *late*. It is a
-    *near miss* if it is late by at most twice ``gpu_size``, and no disk covers it. ``ReuseModel``
-    explains the arguments.
+    *near miss* if it is late by at most twice ``gpu_size``, and no disk covers it. While requests
+    queue, so is one that is in time by less than ``gpu_size``. ``ReuseModel`` explains the
+    arguments.
 
     Attributes:
         is_ample: Whether few prompts come back so late that even an exclusive pool would miss them.
@@ -73,10 +82,11 @@ class SizeJudge:
     _just_late: float = attrs.field(default=0.0, init=False)
     _far_late: float = attrs.field(default=0.0, init=False)
     _new: float = attrs.field(default=0.0, init=False)
+    _queued_share: float = attrs.field(default=0.0, init=False)
     _footprint: float = attrs.field(default=math.inf, init=False)
     _in_time_total: int = attrs.field(default=0, init=False)
-    # How many hashes a reset of the GPU KV cache is expected to lose, and the near misses since the
-    # last reset.
+    # How many hashes a reset of the GPU KV cache is expected to lose, and the late near misses since
+    # the last reset.
     _reset_cost: float = 0.0
     _late_total: int = attrs.field(default=0, init=False)
 
@@ -97,13 +107,15 @@ class SizeJudge:
         """Returns whether a disk of this size restores all that pool and GPU could hold."""
         return NEARLY * disk_size >= self._pool_size + self._gpu_size
 
-    def observe(self, reuse: Reuse, disk_size: float = 0) -> None:
+    def observe(self, reuse: Reuse, disk_size: float = 0, *, has_queued: bool = False) -> None:
         """Counts one request's reuse, and decides again whether the pool is too small or exclusive.
 
         An exclusive pool evicts its copies of GPU blocks first. ``disk_size`` is the capacity of a
-        disk below the pool. What that disk restores is no gain for the exclusive mode.
+        disk below the pool. What that disk restores is no gain for the exclusive mode. With
+        ``has_queued``, the request has waited in the engine's queue until another one ended.
         """
         pool, gpu = self._pool_size, self._gpu_size
+        self._queued_share += (has_queued - self._queued_share) / _QUEUE_RECENT
         if reuse.size and reuse.distance <= pool:
             self._distances.append(reuse.distance)
         if reuse.distance > NEARLY * gpu:
@@ -119,7 +131,7 @@ class SizeJudge:
         # be over by then, so the mode needs twice the gain to start.
         cost = gain_min + _GAIN_MIN * self._new * self._stores_twice
         pays = self._just_late > cost * (1 if self.is_too_small else 2)
-        self.is_too_small = pool > 0 and pays and self._late_total > self._reset_cost
+        self.is_too_small = pool > 0 and pays and self._late_total >= self._reset_cost
         # Copies of the GPU's blocks would fill a pool below 1.25 times the GPU's size, so it has
         # little to lose. It tries the mode as it first fills, unless a reset has cost it blocks.
         is_filling = NEARLY * pool < reuse.footprint < 2 * (pool + gpu)
@@ -130,21 +142,23 @@ class SizeJudge:
         self.is_exclusive = self.wants_exclusive and reuse.footprint > gpu
 
     def _count(self, reuse: Reuse, disk_size: float) -> None:
-        """Counts a reuse as in time if its stack distance fits the pool, and otherwise as late.
+        """Counts a reuse as in time or late, and perhaps as a near miss.
 
-        A late one is also a near miss if it is late by at most twice the GPU's size and the disk
-        would miss it. It is far late if it is late by over half of the GPU's size.
+        It is far late if it is late by over half of the GPU's size.
         """
         beyond = reuse.distance - self._pool_size
         self._prompts += 1
+        # A queue means a GPU full of running requests. Their copies take room in the pool, which
+        # the stack does not show until they end.
+        margin, weight = (self._gpu_size, _QUEUE_WEIGHT) if self._queued_share > 0.5 else (0, 1)
+        is_near = -margin < beyond <= 2 * self._gpu_size and reuse.distance > NEARLY * disk_size
+        self._just_late += weight * reuse.size * is_near
         if beyond <= 0:
             self._in_time += reuse.size
             self._in_time_total += reuse.size
             return
         self._late += reuse.size
-        if beyond <= 2 * self._gpu_size and reuse.distance > NEARLY * disk_size:
-            self._late_total += reuse.size
-            self._just_late += reuse.size
+        self._late_total += reuse.size * is_near
         # The exclusive mode adds only half of the GPU. Running requests and stores take the rest.
         if beyond > self._gpu_size / 2:
             self._far_late += reuse.size
