@@ -2,6 +2,7 @@
 """Follows each request from its arrival to its last store, and proposes its refreshes."""
 
 from collections.abc import Callable, Mapping, Sequence
+from typing import Final
 
 from umbp.prefix_use import PrefixUse
 from umbp.retention.checks import Check, Checks
@@ -13,6 +14,10 @@ from umbp.retention.proposals import Refill, Refresh, UnsentRefreshes
 from umbp.retention.records import Record, Run
 from umbp.retention.refreshes import Occasion, Refreshes
 from umbp.retention.thrashing import ThrashingGuard
+
+_WAIT_S: Final = 1.0
+"""A request that stays in the queue for longer has waited for its turn. A lookup or a short burst
+of arrivals takes less."""
 
 
 class Retention:
@@ -58,6 +63,7 @@ class Retention:
         """A new or preempted request of ``tokens`` waits. The lowest ``priority`` starts first."""
         if (record := self._records.get(request)) is None:
             record = self._records[request] = self.refreshes.queue.arrive(request, tokens, priority)
+        record.queued_s = self._clock()
         self.refreshes.enqueue(record, tokens)
 
     def set_aside(self, request: Request) -> None:
@@ -69,6 +75,7 @@ class Retention:
     def admitted(self, request: Request) -> None:
         """A request has got GPU blocks, so it gets no new hold. One that it has lasts on."""
         if (record := self._records.get(request)) is not None:
+            record.has_waited = self._clock() - record.queued_s > _WAIT_S
             self.refreshes.queue.remove(record)
 
     def outdated(self, request: Request) -> None:
@@ -250,7 +257,7 @@ class Retention:
 
     def _begin_run(self, record: Record) -> Run:
         now, (generation, arrived), request = self.policy.now, self._released, record.request
-        queued = Queued(arrived if generation == request.generation else now, now)
+        queued = Queued(arrived if generation == request.generation else now, now, record.has_waited)
         record.run, self._started[record] = Run(request.planned_tokens, queued), None
         return record.run
 

@@ -378,7 +378,7 @@ class ReuseModel:
         self._penalties.count_prompt(prompt, is_repeat=is_repeat)
         if self.now - self._reviewed_at >= _FIT_EVERY:
             self._review()
-        self._judge.observe(self.reuse, disk_size, has_queued=queued.began > queued.arrived)
+        self._judge.observe(self.reuse, disk_size, has_queued=queued.is_long)
         self._ghost_caches.is_exclusive = self._judge.is_exclusive
         if reuse.size and prompt.has_come_back:
             # Only such prompts move the floor, so a batch of new prompts cannot raise it.

@@ -26,7 +26,7 @@ _QUEUE_WEIGHT: Final = 5
 whereas copies run beside the steps."""
 
 _QUEUE_RECENT: Final = 32
-"""Requests *queue* if over half of about this many recent ones have waited for another to end."""
+"""Requests *queue* if over half of about this many recent ones have waited for their turn."""
 
 _RECENT: Final = 256
 """About how many recent requests that add or reuse blocks decide whether the pool is too small."""
@@ -112,7 +112,7 @@ class SizeJudge:
 
         An exclusive pool evicts its copies of GPU blocks first. ``disk_size`` is the capacity of a
         disk below the pool. What that disk restores is no gain for the exclusive mode. With
-        ``has_queued``, the request has waited in the engine's queue until another one ended.
+        ``has_queued``, the request has had to wait for its turn in the engine.
         """
         pool, gpu = self._pool_size, self._gpu_size
         self._queued_share += (has_queued - self._queued_share) / _QUEUE_RECENT

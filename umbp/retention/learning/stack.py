@@ -23,10 +23,14 @@ _SEARCH_CELLS: Final = 2048
 
 
 class Queued(NamedTuple):
-    """When a request entered vLLM's queue and began to run, as values of ``ReuseModel.now``."""
+    """When a request entered vLLM's queue and began to run, as values of ``ReuseModel.now``.
+
+    With ``is_long``, it has waited for other requests, and not just for a few steps.
+    """
 
     arrived: int
     began: int
+    is_long: bool = False
 
 
 class Distance(NamedTuple):
