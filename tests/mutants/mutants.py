@@ -3387,6 +3387,36 @@ MUTANTS: Final = (
         ("tests/unit/retention/test_reuse.py",),
     ),
     Mutant(
+        "a queue does not make a tight pool exclusive",
+        "has_queued=queued.is_long",
+        "has_queued=False",
+        ("tests/unit/retention/test_queueing.py",),
+    ),
+    Mutant(
+        "short waits count as a queue",
+        "record.arrived_s > _WAIT_S",
+        "record.arrived_s > 0",
+        ("tests/unit/retention/test_queueing.py",),
+    ),
+    Mutant(
+        "a few waiting requests count as a queue",
+        "self._queued_share > 0.5",
+        "self._queued_share > 0",
+        ("tests/unit/retention/test_queueing.py",),
+    ),
+    Mutant(
+        "a queue makes an ample pool exclusive",
+        "-margin < beyond",
+        "-4 * margin < beyond",
+        ("tests/unit/retention/test_queueing.py",),
+    ),
+    Mutant(
+        "a miss weighs no more under a queue",
+        "weight * reuse.size * is_near",
+        "reuse.size * is_near",
+        ("tests/unit/retention/test_queueing.py",),
+    ),
+    Mutant(
         "an ample pool evicts by priority",
         "self._judge.slack_size, self.now",
         "math.inf, self.now",

@@ -63,7 +63,7 @@ class Retention:
         """A new or preempted request of ``tokens`` waits. The lowest ``priority`` starts first."""
         if (record := self._records.get(request)) is None:
             record = self._records[request] = self.refreshes.queue.arrive(request, tokens, priority)
-        record.queued_s = self._clock()
+            record.arrived_s = self._clock()
         self.refreshes.enqueue(record, tokens)
 
     def set_aside(self, request: Request) -> None:
@@ -75,7 +75,7 @@ class Retention:
     def admitted(self, request: Request) -> None:
         """A request has got GPU blocks, so it gets no new hold. One that it has lasts on."""
         if (record := self._records.get(request)) is not None:
-            record.has_waited = self._clock() - record.queued_s > _WAIT_S
+            record.has_waited = self._clock() - record.arrived_s > _WAIT_S
             self.refreshes.queue.remove(record)
 
     def outdated(self, request: Request) -> None:

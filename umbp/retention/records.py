@@ -70,8 +70,8 @@ class Record:
         order: Its turn in the queue, which it keeps through preemptions.
         is_urgent: A less urgent request had already ended when this request arrived.
         tokens: Its length when it last entered the queue.
-        queued_s: When it last entered the queue.
-        has_waited: Whether it then had to wait for its turn.
+        arrived_s: When it first entered the queue.
+        has_waited: Whether it had to wait for its turn.
         reused_tokens: Once it has ended, how much of its prompt an earlier turn has had.
         held_since: The value of ``RetentionPolicy.now`` when its last hold began.
         due_blocks: While it runs, the ``Refreshes.moved_blocks`` at which its refresh is due.
@@ -82,7 +82,7 @@ class Record:
     order: Order
     is_urgent: bool
     tokens: int = 0
-    queued_s: float = 0.0
+    arrived_s: float = 0.0
     has_waited: bool = False
     reused_tokens: int = 0
     is_waiting: bool = False
