@@ -16,6 +16,7 @@ from benchmarks.hits import main as hits
 from umbp.retention.learning.ghost_caches import GhostCaches
 from umbp.retention.learning.model import ReuseModel
 from umbp.retention.learning.size_judge import SizeJudge
+from umbp.retention.learning.stack import Queued
 from umbp.retention.planner import Retention
 from umbp.retention.refreshes import Refreshes
 
@@ -34,6 +35,7 @@ RULES: Final[dict[str, list[tuple[type, str, object]]]] = {
         (ReuseModel, "is_too_small", _always(True)),
         (SizeJudge, "slack_size", _always(math.inf)),
     ],
+    "queue": [(Queued, "is_long", _always(False))],
     "ghost-caches": [
         (GhostCaches, "stores_outputs", _always(True)),
         (GhostCaches, "outputs_pay", _always(True)),

@@ -257,7 +257,9 @@ class Retention:
 
     def _begin_run(self, record: Record) -> Run:
         now, (generation, arrived), request = self.policy.now, self._released, record.request
-        queued = Queued(arrived if generation == request.generation else now, now, record.has_waited)
+        queued = Queued(
+            arrived if generation == request.generation else now, now, record.has_waited
+        )
         record.run, self._started[record] = Run(request.planned_tokens, queued), None
         return record.run
 
