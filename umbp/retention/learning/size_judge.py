@@ -85,8 +85,8 @@ class SizeJudge:
     _queued_share: float = attrs.field(default=0.0, init=False)
     _footprint: float = attrs.field(default=math.inf, init=False)
     _in_time_total: int = attrs.field(default=0, init=False)
-    # How many hashes a reset of the GPU KV cache is expected to lose, and the late near misses since
-    # the last reset.
+    # How many hashes a reset of the GPU KV cache is expected to lose, and the late near misses
+    # since the last reset.
     _reset_cost: float = 0.0
     _late_total: int = attrs.field(default=0, init=False)
 
