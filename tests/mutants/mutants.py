@@ -2081,7 +2081,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "an earlier connector gets the hit of full attention alone",
-        "if not _always_wins(connector, outer._connectors[0]):",
+        "if not always_wins(connector, outer._connectors[0]):",
         "if False:",
         (GPU_BLOCKS,),
     ),
