@@ -34,7 +34,7 @@ def test_only_a_verdict_that_is_far_off_is_wrong(saved, verdict, is_wrong):
     assert Judged(0, 10, 90, 0, verdict, 100, 100 - saved).is_wrong == is_wrong
 
 
-def test_the_samples_have_no_wrong_verdict_and_the_manual_quotes_them():
+def test_the_samples_have_no_wrong_verdict_and_their_page_quotes_them():
     files = (ROOT / "benchmarks" / "results").glob("size_oracle*.json")
     judged = [Judged(**row) for file in files for row in json.loads(file.read_text())]
     assert len({one.seed for one in judged}) == 400
@@ -43,7 +43,7 @@ def test_the_samples_have_no_wrong_verdict_and_the_manual_quotes_them():
         [100 * one.saved for one in judged if one.verdict == verdict]
         for verdict in ("Large enough", "Too small")
     )
-    page = (ROOT / "docs" / "operations.md").read_text()
+    page = (ROOT / "benchmarks" / "README.md").read_text()
     assert f"saved at most {math.ceil(max(enough))} % of the prefill" in page
     assert f"and at least {math.floor(min(small))} % where" in page
 

@@ -55,6 +55,8 @@ def test_the_first_missing_object_is_where_the_hit_ends(path: Path) -> None:
                 "hash": block_hash(2).hex(),
                 "quarantined": False,
             },
+            "missed": [block_hash(index)[:8].hex() for index in (2, 3)],
+            "ends": [block_hash(index)[:8].hex() for index in (3, 5)],
         }
     ]
 

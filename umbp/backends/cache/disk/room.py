@@ -24,6 +24,10 @@ LEAST_ROOM: Final = 0.03
 _OVERHEAD: Final = 0.02
 """The share that an empty file system may report as used, as XFS does."""
 
+_SHARED_FROM: Final = 0.025
+"""The others' share from which a volume counts as shared. A second disk never quite fills its
+``LEAST_ROOM``, and would stay that small unless the first one then gave way."""
+
 
 def room_bytes(total: float, left: float, others: float, *, is_node: bool = False) -> float:
     """Returns how many bytes a disk may take of a volume of ``total`` bytes.
@@ -37,7 +41,7 @@ def room_bytes(total: float, left: float, others: float, *, is_node: bool = Fals
     if is_node:
         return max(0.0, left - SHARED_FREE * total)
     # A second disk gets ``LEAST_ROOM`` at once, and from then on the volume counts as shared.
-    shared = min(max(0.0, (others / total - _OVERHEAD) / (LEAST_ROOM - _OVERHEAD)), 1.0)
+    shared = min(max(0.0, (others / total - _OVERHEAD) / (_SHARED_FROM - _OVERHEAD)), 1.0)
     free_share = OWN_FREE + shared * (SHARED_FREE - OWN_FREE)
     return max(left - free_share * total, min(left / 2, LEAST_ROOM * total))
 

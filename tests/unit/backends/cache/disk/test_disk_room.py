@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from umbp.backends.cache.disk import mounts, space
-from umbp.backends.cache.disk.room import room_bytes
+from umbp.backends.cache.disk.room import LEAST_ROOM, room_bytes
 
 TOTALS = (32 << 20, 200 << 30, 30 << 40, 500 << 40)
 OTHERS = [number / 200 for number in range(201)]
@@ -75,6 +75,13 @@ def test_a_disk_that_follows_a_growing_program_keeps_the_kubelet_content():
     for others in OTHERS[6:164]:
         sizes = settle(sizes, others)[-1]
         assert 1 - others - 0.005 - sizes[0] > KUBELET - 0.005 * (others > 0.8)
+
+
+@pytest.mark.parametrize("filled", [0.85, 0.92, 0.98])
+def test_a_second_disk_that_has_nearly_filled_its_least_room_gets_more(filled):
+    second = filled * LEAST_ROOM
+    first = 0.99 * room_bytes(1, 1 - second, second)
+    assert room_bytes(1, 1 - first, first) > LEAST_ROOM
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOENT])
