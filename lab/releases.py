@@ -58,7 +58,7 @@ def recover(scheduler: Any, *, recomputes: bool) -> None:
     parallel = SimpleNamespace(fault_tolerance_config=policy, data_parallel_size=1)
     engine = mock.MagicMock(scheduler=scheduler, engine_index=0)
     EngineCoreSentinel(engine, parallel).on_fault(RuntimeError("a peer did not answer"))
-    # In a pipeline, vLLM 0.35 would wait for ever for a lost step that computes nothing.
+    # In a pipeline, vLLM 0.35 would wait for ever for a dropped step that computes nothing.
     scheduler._idle_step = None
 
 

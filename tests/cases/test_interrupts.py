@@ -127,16 +127,16 @@ def test_nothing_is_stored_while_a_request_goes_on_that_has_missed_a_step(lazy_o
     assert lazy_offload or restored(engine) == 56
 
 
-def test_no_store_starts_after_a_lost_step_although_its_own_step_has_come():
+def test_no_store_starts_after_a_dropped_step_although_its_own_step_has_come():
     steps = Steps()
     store = SimpleNamespace(kind=LeaseKind.STORE, is_open=True, block_count=1)
     steps.plan("received", [], 0.0, tokens=4)
     steps.receive(1.0)
     steps.add(store, 1)
     steps.plan("lost", [], 1.0, tokens=4)
-    steps.lose(1)
+    steps.drop(1)
     assert steps.take_ready(computes=False) == []
-    steps.has_lost_step = False
+    steps.has_dropped_step = False
     assert steps.take_ready(computes=False) == [store]
 
 

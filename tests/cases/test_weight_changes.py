@@ -316,10 +316,10 @@ def test_a_call_that_fails_has_its_own_error_and_still_counts(open_rig):
     assert rig.hits() == [0]
 
 
-def test_the_report_of_a_change_is_repeated_after_a_lost_step(open_rig):
+def test_the_report_of_a_change_is_repeated_after_a_dropped_step(open_rig):
     rig = open_rig(is_shared=True)
     rig.write(2)
     rig.watch.begin_step(lost := StepMetadata(0, number=1))
     (change,) = rig.watch.completed(None).changes
-    rig.watch.begin_step(StepMetadata(0, number=2, lost=[lost]))
+    rig.watch.begin_step(StepMetadata(0, number=2, dropped=[lost]))
     assert rig.watch.completed(None).changes == (change,)

@@ -61,10 +61,10 @@ def summary(times):
     return f"{len(times)} steps, with a median of {median_ms:.1f} ms and at most {longest_ms:.1f}"
 
 
-@pytest.mark.parametrize("is_shared", [False, True], ids=["memory", "shared"])
-def test_the_gpu_memory_that_a_pool_takes(is_shared):
+@pytest.mark.parametrize("in_file", [False, True], ids=["memory", "shared"])
+def test_the_gpu_memory_that_a_pool_takes(in_file):
     def open_pool(size_bytes):
-        return open_sample(size_bytes, is_shared=is_shared, device_type="cuda", device_index=0)
+        return open_sample(size_bytes, in_file=in_file, device_type="cuda", device_index=0)
 
     open_pool(1 << 20)  # The driver's first call may allocate more.
     free_bytes, begun_s = torch.cuda.mem_get_info(0)[0], time.monotonic()
@@ -72,7 +72,7 @@ def test_the_gpu_memory_that_a_pool_takes(is_shared):
     seconds, taken = time.monotonic() - begun_s, free_bytes - torch.cuda.mem_get_info(0)[0]
     assert torch.from_numpy(pool.numpy()[-1:]).is_pinned()
     say(
-        f"A {'shared' if is_shared else 'private'} pool of {SAMPLE_GIB} GiB opens in {seconds:.1f} "
+        f"A {'shared' if in_file else 'private'} pool of {SAMPLE_GIB} GiB opens in {seconds:.1f} "
         f"s, and takes {taken / SAMPLE_GIB / (1 << 20):.2f} MiB of GPU memory for each GiB."
     )
 

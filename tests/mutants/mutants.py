@@ -1094,7 +1094,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "a worker ignores the transfers of a lost step",
+        "a worker ignores the transfers of a dropped step",
         "if one.number in self._missed]",
         "if False]",
         (FAILED_STEPS,),
@@ -1996,10 +1996,12 @@ MUTANTS: Final = (
         (f"{INTERRUPTS}::test_no_later_step_sends_the_stores_of_an_interrupted_one",),
     ),
     Mutant(
-        "interrupts: stores start after a lost step",
-        " and not self.has_lost_step:",
+        "interrupts: stores start after a dropped step",
+        " and not self.has_dropped_step:",
         ":",
-        (f"{INTERRUPTS}::test_no_store_starts_after_a_lost_step_although_its_own_step_has_come",),
+        (
+            f"{INTERRUPTS}::test_no_store_starts_after_a_dropped_step_although_its_own_step_has_come",
+        ),
     ),
     Mutant(
         "interrupts: stores start again before the suspects have ended",
@@ -2197,15 +2199,15 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a backend's own option is refused because LMCache has its name",
-        "{*owners, *FOREIGN_NAMES}",
-        "FOREIGN_NAMES",
+        "{*owners, *TRANSLATED_NAMES}",
+        "TRANSLATED_NAMES",
         ("tests/unit/doctor/test_doctor_lmcache.py",),
     ),
     Mutant(
         "another connector's size for each rank counts for the engine",
         "each * rank_count",
         "each",
-        ("tests/unit/connector/test_foreign_options.py",),
+        ("tests/unit/connector/test_migration.py",),
     ),
     Mutant(
         "a lookup sends a group's hashes as a slice that has others",
@@ -2281,7 +2283,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "the check counts the restores of other clients",
-        "counts.restored - counts.foreign + min",
+        "counts.restored - counts.of_others + min",
         "counts.restored + min",
         (
             "tests/unit/check/test_check_command.py::test_the_restores_of_other_clients_prove_nothing",
@@ -3999,7 +4001,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "sizing puts January before December in vLLM's log",
-        "(year_s - lost_s) * (value < first)",
+        "(year_s - skipped_s) * (value < first)",
         "0",
         ("tests/unit/sizing/test_line_times.py",),
     ),
@@ -4064,14 +4066,14 @@ MUTANTS: Final = (
         (f"{FOREIGN}::test_umbp_keeps_out_where_it_would_have_to_repair_the_scheduler",),
     ),
     Mutant(
-        "a foreign scheduler waits for a lost step before it frees blocks",
+        "a foreign scheduler waits for a dropped step before it frees blocks",
         "scheduler.defer_block_free = False",
         "pass",
         (f"{FOREIGN}::test_a_failed_step_leaves_no_block_in_use",),
     ),
     Mutant(
         "a foreign scheduler gets a load that cannot fit beside a failed one",
-        "if parks and any(map(_has_lost_load, self._unstarted)):",
+        "if parks and any(map(_has_failed_load, self._unstarted)):",
         "if False:",
         (f"{FOREIGN}::test_an_urgent_request_does_not_wait_for_the_reserve_of_a_failed_load",),
     ),
@@ -4343,7 +4345,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "GPU: a thread waits for the later work of others",
-        "traceback)\n        if self._is_shared:",
+        "traceback)\n        if self._has_other_users:",
         "traceback)\n        if False:",
         (STREAMS,),
     ),

@@ -43,7 +43,7 @@ SIDE_FIELDS: Final = {
     ),
 }
 """Fields of a worker side and its parts. ``World.key`` must include each one that influences the
-future. ``_mail`` matters only after a lost step, and the fences only on a GPU."""
+future. ``_mail`` matters only after a dropped step, and the fences only on a GPU."""
 
 _PLANNED: Final = {
     "store": ("sent", "rejected"),

@@ -68,7 +68,7 @@ OPTIONS: Final = (
         distributed/test_distributed_faults.py::test_a_port_that_is_in_use_is_named
         distributed/test_nodes_on_hosts.py::test_a_refresh_leaves_no_copy_of_a_remote_object_but_a_load_does
         distributed/test_serve_master.py::test_it_lists_objects_until_it_is_told_to_stop
-        unit/connector/test_foreign_options.py::test_a_node_has_vllms_address_of_the_host
+        unit/connector/test_migration.py::test_a_node_has_vllms_address_of_the_host
         """,
     ),
     Undrawn(

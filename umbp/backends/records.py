@@ -327,7 +327,7 @@ class WorkerSite:
     @property
     def all_pools(self) -> tuple[PoolSite, ...]:
         """All pools of the engine: ``pools``, or equal pools on one host if that is empty."""
-        return self.pools or PoolSite.equal(self.rank_count, is_shared=bool(self.pool_socket))
+        return self.pools or PoolSite.equal(self.rank_count, has_one_pool=bool(self.pool_socket))
 
 
 @attrs.frozen(eq=False)

@@ -47,7 +47,7 @@ class Chats:
     async def compare(self) -> PromptGroup | None:
         """Computes the second turns. Returns no group if that cannot judge the KV of answers."""
         first_tokens = sum(len(prompt.tokens) for prompt, _ in self._first)
-        if self._counts.restored - self._counts.foreign <= first_tokens:
+        if self._counts.restored - self._counts.of_others <= first_tokens:
             return None
         prompts = self._second_turns()
         computed = await self._compute("prefilling chats", prompts)

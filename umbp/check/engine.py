@@ -46,7 +46,7 @@ async def shortest_hit(sender: Sender, server: Server, writer: PromptWriter) -> 
             )
         _, second = await sender.send("trying the cache", prompts)
         # Hits may be those of other clients. Four blocks are enough for any drafter.
-        is_ours = not second.foreign or length >= 4 * server.block_tokens
+        is_ours = not second.of_others or length >= 4 * server.block_tokens
         if second.hit and is_ours:
             return Hit(length, max(0, length - second.hit))
         length, tried = 2 * length, length
@@ -192,7 +192,7 @@ class Engine:
         if needle is None:
             why = "got no hit on the GPU to judge it by"
             step = "run the check while the server is idle, or start vLLM with more KV memory"
-        elif needle.restores[-1].foreign:
+        elif needle.restores[-1].of_others:
             why, step = "met other traffic", "run the check while the server is idle"
         else:
             why = "missed"

@@ -48,7 +48,7 @@ class Evictor:
                 sent += await fill(what, missing)
             _, counts = await self._sender.send(what, [probe], 1)
             # If the hits may be those of other clients, only the size of the cache is known.
-            if not counts.hit or (counts.foreign and share > 1):
+            if not counts.hit or (counts.of_others and share > 1):
                 return
 
     async def _fill_with_prompts(self, what: str, tokens: int) -> int:

@@ -150,7 +150,7 @@ def notes(outcome: Outcome) -> Iterator[str]:
     if outcome.unchecked:
         lengths = " and ".join(f"{length:,}" for length in outcome.unchecked)
         yield f"Needles of {lengths} tokens missed, so they are not checked."
-    if any(counts.foreign for group in groups for counts in group.restores):
+    if any(counts.of_others for group in groups for counts in group.restores):
         yield "Other clients used the server. The restored tokens are a lower bound."
 
 

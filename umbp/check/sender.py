@@ -73,7 +73,7 @@ class Sender:
         sent = copies * sum(map(len, prompts))
         for _ in range(_COUNTER_READS):
             counts = (await read_counts(client, self.label)).since(before, sent)
-            if counts.foreign >= 0:
+            if counts.of_others >= 0:
                 return answers, counts
             await asyncio.sleep(_COUNTER_PAUSE_S)
         raise Undecided("the counters in /metrics have missed requests of the check", ONE_SERVER)

@@ -41,14 +41,14 @@ class Counts:
 
     Attributes:
         looked_up: Tokens that vLLM has asked a connector for.
-        foreign: How many of the tokens belong to other clients.
+        of_others: How many of the tokens belong to other clients.
     """
 
     computed: int = 0
     hit: int = 0
     restored: int = 0
     looked_up: int = 0
-    foreign: int = 0
+    of_others: int = 0
 
     @property
     def total(self) -> int:
@@ -58,7 +58,7 @@ class Counts:
         """Returns the increase. ``sent`` counts the tokens that the check itself has sent."""
         pairs = zip(attrs.astuple(self), attrs.astuple(before), strict=True)
         increase = Counts(*(now - then for now, then in pairs))
-        return attrs.evolve(increase, foreign=increase.total - sent)
+        return attrs.evolve(increase, of_others=increase.total - sent)
 
 
 @attrs.frozen

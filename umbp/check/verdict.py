@@ -68,7 +68,7 @@ class PromptGroup:
     @property
     def restored_tokens(self) -> int:
         """How many tokens were restored at least, the best time, whatever other clients got."""
-        return max(0, *(counts.restored - counts.foreign for counts in self.restores))
+        return max(0, *(counts.restored - counts.of_others for counts in self.restores))
 
     def start_over(self) -> None:
         """Forgets all restores."""
@@ -86,7 +86,7 @@ class PromptGroup:
         """The share of the prompts' own tokens that was restored at least, the best time."""
         shared = sum(trial.prompt.shared_tokens for trial in self.trials)
         return max(
-            self.own_share(counts.restored - counts.foreign + min(counts.hit, shared))
+            self.own_share(counts.restored - counts.of_others + min(counts.hit, shared))
             for counts in self.restores
         )
 
@@ -202,11 +202,11 @@ def _wrong(
 
 def _too_few(conversations: PromptGroup) -> Verdict:
     counts, share = conversations.restores[-1], conversations.restored_share
-    if conversations.own_share(counts.hit - counts.foreign) > 0.25:
+    if conversations.own_share(counts.hit - counts.of_others) > 0.25:
         cause = "other prompts did not push the conversations out of the GPU's cache"
         step = "start vLLM with a smaller --kv-cache-memory-bytes"
         return Verdict(Result.UNDECIDED, cause, step)
-    if conversations.own_share(counts.restored + counts.hit) >= ENOUGH and counts.foreign:
+    if conversations.own_share(counts.restored + counts.hit) >= ENOUGH and counts.of_others:
         cause = "vLLM's counters cannot tell the check's restores from those of other clients"
         return Verdict(Result.UNDECIDED, cause, "run the check while the server is idle")
     own = sum(len(prompt.tokens) - prompt.shared_tokens for prompt in conversations.prompts)

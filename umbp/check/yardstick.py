@@ -65,7 +65,7 @@ class Yardstick:
             if not _is_hit(counts, prompts):
                 return None, counts
             hits.append(answers[::order])
-            hit_tokens = min(counts.hit, counts.total - counts.foreign)
+            hit_tokens = min(counts.hit, counts.total - counts.of_others)
         trials = [
             Trial(prompt, [first], (one, other))
             for prompt, first, one, other in zip(prompts, computed, *hits, strict=True)
@@ -103,7 +103,7 @@ def _own_tokens(prompts: Sequence[CheckPrompt]) -> int:
 
 def _allowed_tokens(counts: Counts, prompts: Sequence[CheckPrompt]) -> int:
     """Returns how many restored tokens may pass as those of other clients."""
-    return min(counts.foreign, _own_tokens(prompts) // 10)
+    return min(counts.of_others, _own_tokens(prompts) // 10)
 
 
 def is_computed(counts: Counts, prompts: Sequence[CheckPrompt]) -> bool:
@@ -120,7 +120,7 @@ def _is_hit(counts: Counts, prompts: Sequence[CheckPrompt]) -> bool:
 
 
 def _no_clean_hit(counts: Counts) -> Undecided:
-    if counts.foreign:
+    if counts.of_others:
         return Undecided(
             "vLLM's counters cannot tell the check's hits from the restores of other clients",
             "run the check while the server is idle",

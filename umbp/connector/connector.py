@@ -401,7 +401,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         metadata.empties_disk |= self._empties_disk
         self._empties_disk = False
         if self._idle_steps is not None and self._idle_steps.note_step() and metadata.is_idle:
-            work = (metadata.loads, metadata.stores, metadata.lost)
+            work = (metadata.loads, metadata.stores, metadata.dropped)
             has_requests = bool(self.scheduler_side.core.requests)
             metadata.only_reports = not (metadata.empties_disk or has_requests or any(work))
         return metadata

@@ -134,7 +134,7 @@ class RefreshPlan:
 
 @attrs.define
 class Repeat:
-    """Asks the workers to send again the job results from before ``before_step`` that were lost."""
+    """Asks the workers to repeat the job results from before ``before_step`` that never came."""
 
     before_step: int
     heard: list[set[int]]  # For each rank, the serials of results that have come after a gap.
@@ -168,7 +168,7 @@ class StepMetadata(KVConnectorMetadata):
     # These fields are for ``umbp.connector.redelivery``.
     number: int = 0  # Counts the steps from 1.
     received: tuple[int, ...] = ()  # For each rank, how many job results have come without a gap.
-    lost: "list[StepMetadata]" = attrs.field(factory=list)  # The messages of lost steps.
+    dropped: "list[StepMetadata]" = attrs.field(factory=list)  # The messages of dropped steps.
     repeat: Repeat | None = None
 
 

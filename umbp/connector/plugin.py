@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from umbp.connector.advice import Launch, log_advice, writes_until_shutdown
-from umbp.connector.foreign.lmcache import leftover_module, leftover_name, leftover_variables
+from umbp.connector.migration.lmcache import leftover_module, leftover_name, leftover_variables
 from umbp.connector.vllm_compat import check_each_engine_config
 from umbp.connector.vllm_compat.embeddings import keep_choice_of_embeddings
 from umbp.connector.vllm_compat.engine import (
@@ -213,7 +213,7 @@ def _log_own_names(vllm_config: Any) -> None:
     raw = vllm_config.kv_transfer_config.kv_connector_extra_config or {}
     own = own_options(raw, rank_count=vllm_config.parallel_config.world_size)
     log_with_vllm()
-    if own.is_foreign:
+    if own.is_translated:
         shown = json.dumps(own.shown_options, default=str)
         logger.info("in umbp's own names, kv_connector_extra_config is %s", shown)
     for what, advice in own.differences:

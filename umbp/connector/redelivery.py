@@ -1,10 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Delivers again the messages that a failed step loses, between the scheduler and the workers.
+"""Delivers again the messages of a dropped step, between the scheduler and the workers.
 
 With fault tolerance, vLLM goes on after a step has failed. A worker may never have seen the step's
 message, and the scheduler may never see the job results in its output. So both are numbered:
 
-* The next message carries those of the lost steps. A worker fails the transfers that it has missed.
+* The next message carries those of dropped steps. A worker fails the transfers that it has missed.
 * When the scheduler has received a step again, no older result is still on its way. The scheduler
   then says which results it has, and each worker repeats only the others, because vLLM must not
   hear of a load twice.
@@ -22,14 +22,14 @@ ReportT = TypeVar("ReportT")
 
 
 class SchedulerMail:
-    """Tracks which job results the scheduler has got, and sends lost steps' messages again."""
+    """Tracks which job results the scheduler has got, and sends dropped steps' messages again."""
 
     def __init__(self, rank_count: int) -> None:
         # For each rank: the serial up to which all results have come, and the serials after a gap.
         self._complete = [0] * rank_count
         self._later: list[set[int]] = [set() for _ in range(rank_count)]
-        self._lost: list[StepMetadata] = []
-        # The first step after the last loss, until the workers are asked to repeat their results.
+        self._dropped: list[StepMetadata] = []
+        # The first step after the last drop, until the workers are asked to repeat their results.
         self._resumed_at: int | None = None
         self._received = 0
 
@@ -44,24 +44,24 @@ class SchedulerMail:
     def note_receipt(self, message: StepMetadata) -> None:
         self._received = message.number
 
-    def note_loss(self, messages: Sequence[StepMetadata]) -> None:
+    def note_drop(self, messages: Sequence[StepMetadata]) -> None:
         for message in messages:
-            self._lost += [*message.lost, attrs.evolve(message, lost=[])]
+            self._dropped += [*message.dropped, attrs.evolve(message, dropped=[])]
         self._resumed_at = messages[-1].number + 1
 
     def complete(self, message: StepMetadata) -> None:
-        """Adds to a step's message the messages of lost steps, and which job results have come.
+        """Adds to a step's message the messages of dropped steps, and which job results have come.
 
-        Once a step after a loss is received, also asks the workers to repeat the missing results.
+        Once a step after a drop is received, also asks the workers to repeat the missing results.
         """
         message.received = tuple(self._complete)
-        if self._lost:
-            message.lost, self._lost = self._lost, []
-        for lost in reversed(message.lost):
-            message.was_reset |= lost.was_reset
-            message.empties_disk |= lost.empties_disk
+        if self._dropped:
+            message.dropped, self._dropped = self._dropped, []
+        for dropped in reversed(message.dropped):
+            message.was_reset |= dropped.was_reset
+            message.empties_disk |= dropped.empties_disk
             # A refresh without blocks ends a hold, so the pool stops evicting that prefix last.
-            message.refreshes[:0] = [plan for plan in lost.refreshes if not plan.ranges]
+            message.refreshes[:0] = [plan for plan in dropped.refreshes if not plan.ranges]
         if self._resumed_at is not None and self._resumed_at <= self._received:
             message.repeat = Repeat(self._received, [set(one) for one in self._later])
             self._resumed_at = None
@@ -89,7 +89,7 @@ class WorkerMail(Generic[ReportT]):
         self._said: deque[_Said[ReportT]] = deque()
 
     def open(self, message: StepMetadata) -> list[StepMetadata]:
-        """Returns the messages of lost steps in ``message`` that this worker has not seen.
+        """Returns the messages of dropped steps in ``message`` that this worker has not seen.
 
         Also forgets the reports whose receipt ``message`` confirms.
         """
@@ -97,7 +97,7 @@ class WorkerMail(Generic[ReportT]):
         self.step, said = message.number, self._said
         while said and message.received and said[0].serial <= message.received[self._rank]:
             said.popleft()
-        missed = [one for one in message.lost if one.number in self._missed]
+        missed = [one for one in message.dropped if one.number in self._missed]
         self._missed.difference_update(one.number for one in missed)
         return missed
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from umbp.backends.registry import find_backend, installed_backends
-from umbp.connector.foreign.lmcache import leftover_module
+from umbp.connector.migration.lmcache import leftover_module
 from umbp.connector.start.config import ConnectorOptions
 from umbp.connector.start.preflight import check_engine
 from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS, release_of

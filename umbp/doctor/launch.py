@@ -6,7 +6,7 @@ from typing import Any, Final
 import attrs
 
 from umbp.connector.advice import Launch, PrivatePools, advice_for, writes_until_shutdown
-from umbp.connector.foreign.lmcache import leftover_variables
+from umbp.connector.migration.lmcache import leftover_variables
 from umbp.connector.start.config import options_beside_connectors
 from umbp.connector.start.private_pools import private_pools
 from umbp.doctor.config_file import TRANSFER_FLAG

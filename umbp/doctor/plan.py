@@ -13,9 +13,9 @@ import attrs
 from umbp.backends.base import Backend, Footprint, HostSite, PoolSite
 from umbp.backends.lookup.sockets import private_directory_of
 from umbp.backends.servers import pool_settings
-from umbp.connector.foreign.lmcache import steps_from_lmcache
-from umbp.connector.foreign.translation import Translation
 from umbp.connector.kv.pool_sizes import PoolSizes
+from umbp.connector.migration.lmcache import steps_from_lmcache
+from umbp.connector.migration.translation import Translation
 from umbp.connector.start.config import ConnectorOptions, own_options, read_options
 from umbp.connector.vllm_compat.listed import CONNECTOR, STORE_CONNECTOR
 from umbp.doctor.config_file import ConfigFile, shown

@@ -59,7 +59,7 @@ def options(_: Host, plan: EnginePlan) -> Finding:
     # Without any configuration, the user asks only about the machine.
     if (differences := translation.differences) and plan.file.transfer:
         own = json.dumps(translation.advised_options, default=str)
-        fixes = [f"write the options as {own}"] if translation.is_foreign else []
+        fixes = [f"write the options as {own}"] if translation.is_translated else []
         fixes += [one.advice for one in differences if one.advice]
         return warn("; ".join(one.what for one in differences), "; ".join(fixes))
     return ok(shown or "defaults")

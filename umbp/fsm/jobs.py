@@ -142,7 +142,7 @@ JOB_TABLE: Final = (
 
 
 def unheard_report(*, is_awaited: bool) -> Report:
-    """Returns the report that fails a job of a step that the scheduler has lost.
+    """Returns the report that fails a job of a dropped step.
 
     vLLM hears of the failure only if the job ``is_awaited``, as only loads between steps are.
     """

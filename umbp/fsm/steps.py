@@ -8,7 +8,7 @@ and it can be withdrawn.
 
 An exception can end a step anywhere, also before the connector has heard of its blocks. So a step
 counts from the moment when the engine begins to plan it. If it then ends without its result, any KV
-may build on it, and no store starts until the connector has dropped that KV.
+may build on it, and no store starts until the connector has discarded that KV.
 
 Nothing here changes the state of a lease. The connector tells ``Core`` what follows.
 """
@@ -53,10 +53,10 @@ class Steps(Generic[SourceT]):
 
     Attributes:
         number: Of the step that the engine is planning, or plans next.
-        under_way: The steps before it that are neither received nor lost, the oldest first.
+        under_way: The steps before it that are neither received nor dropped, the oldest first.
         unsent: The transfers that no message has carried yet, in order.
         is_planning: The engine has begun to plan a step, and has not come to the end.
-        has_lost_step: A step is missing, and the engine may still have KV that builds on it.
+        has_dropped_step: A step is missing, and the engine may still have KV that builds on it.
         heard_s: The scheduler has the results of all transfers that ended before this time.
     """
 
@@ -64,9 +64,9 @@ class Steps(Generic[SourceT]):
         self.number = 1
         self.under_way: deque[PlannedStep[SourceT]] = deque()
         self.unsent: list[TransferLease] = []
-        # The transfers of lost steps. The next message tells the workers about them.
+        # The transfers of dropped steps. The next message tells the workers about them.
         self._resent: list[TransferLease] = []
-        self.is_planning = self.has_lost_step = False
+        self.is_planning = self.has_dropped_step = False
         self.heard_s = -math.inf
         self._received_s = -math.inf
         self._computing_s = self._tokens = 0.0
@@ -89,19 +89,19 @@ class Steps(Generic[SourceT]):
     def begin(self) -> bool:
         """Begins the planning of a step. Returns whether the last planning was interrupted.
 
-        If so, it also sets ``has_lost_step``, which keeps all stores back.
+        If so, it also sets ``has_dropped_step``, which keeps all stores back.
         """
         was_cut, self.is_planning = self.is_planning, True
-        self.has_lost_step |= was_cut
+        self.has_dropped_step |= was_cut
         return was_cut
 
     def end_planning(self) -> None:
-        """Records that the engine has planned a step to its end, so the step is not lost."""
+        """Records that the engine has planned a step to its end, so the step is not dropped."""
         self.is_planning = False
 
     def recover(self) -> None:
-        """Lets stores start again, because the engine has no KV left that builds on a lost step."""
-        self.has_lost_step = False
+        """Lets stores start again, because no KV is left that builds on a dropped step."""
+        self.has_dropped_step = False
 
     def add(self, lease: TransferLease, step: int | None = None) -> None:
         """Queues a transfer. ``step`` is the last that may write its blocks; None: the next one."""
@@ -133,7 +133,7 @@ class Steps(Generic[SourceT]):
         unsent, self.unsent = self.unsent, []
         for lease in unsent:
             waits = lease.kind is LeaseKind.STORE and lease.is_open
-            if waits and lease.step < first and not self.has_lost_step:
+            if waits and lease.step < first and not self.has_dropped_step:
                 room -= lease.block_count
                 waits = room < 0
             (self.unsent if waits else ready).append(lease)
@@ -164,15 +164,15 @@ class Steps(Generic[SourceT]):
             lease.delivered_s = now_s
         return step
 
-    def lose(self, count: int) -> list[PlannedStep[SourceT]]:
+    def drop(self, count: int) -> list[PlannedStep[SourceT]]:
         """Removes and returns the oldest ``count`` steps, whose outputs will never come.
 
-        Their transfers count as sent with the next step. ``has_lost_step`` then keeps stores back.
+        Their transfers count as sent with the next step. ``has_dropped_step`` then delays stores.
         """
-        self.has_lost_step = True
-        lost = [self.under_way.popleft() for _ in range(count)]
-        self._resent += [lease for step in lost for lease in step.sent]
-        return lost
+        self.has_dropped_step = True
+        dropped = [self.under_way.popleft() for _ in range(count)]
+        self._resent += [lease for step in dropped for lease in step.sent]
+        return dropped
 
     def extensions(
         self, late: Sequence[TransferLease], now_s: float, timeout_s: float

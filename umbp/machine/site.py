@@ -22,9 +22,9 @@ class PoolSite:
     host: int = 0
 
     @classmethod
-    def equal(cls, rank_count: int, *, is_shared: bool = False) -> tuple["PoolSite", ...]:
-        """Returns equal pools for the ranks of one host, or one for all if it ``is_shared``."""
-        if is_shared:
+    def equal(cls, rank_count: int, *, has_one_pool: bool = False) -> tuple["PoolSite", ...]:
+        """Returns equal pools for the ranks of one host, or one for all if it ``has_one_pool``."""
+        if has_one_pool:
             return (cls(tuple(range(rank_count)), Fraction(1)),)
         return tuple(cls((rank,), Fraction(1, rank_count)) for rank in range(rank_count))
 

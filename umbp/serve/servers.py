@@ -34,7 +34,7 @@ def serve_shared(address: str, raw: Mapping[str, Any]) -> int:
     from umbp.backends.sharing.address import parse_address
     from umbp.backends.sharing.options import SharedOptions
     from umbp.backends.sharing.server import PoolServer, logging_to_stderr
-    from umbp.backends.sharing.settings import ForeignDisk
+    from umbp.backends.sharing.settings import UnservedDisk
 
     parsed = parse_address(address, "--address")
     with _naming_flags():
@@ -66,7 +66,7 @@ def serve_shared(address: str, raw: Mapping[str, Any]) -> int:
             status = 1 if server.run() else 0
         return status
 
-    return _status_of(run, lasting=(ForeignDisk,))
+    return _status_of(run, lasting=(UnservedDisk,))
 
 
 def serve_standalone(settings: "ServerSettings", log_file: str, startup_timeout_ms: int) -> int:

@@ -129,11 +129,11 @@ def _journal_joined(lines: Iterable[NumberedLine]) -> Iterator[NumberedLine]:
         text = line[found.end() :]
         first, pieces = unfinished.setdefault(found[1], (number, [found[0]]))
         # A piece loses a space at its end.
-        lost = _JOURNAL_BYTES - len(text.encode(errors="replace"))
-        pieces.append(text + " " * (lost == 1))
+        cut = _JOURNAL_BYTES - len(text.encode(errors="replace"))
+        pieces.append(text + " " * (cut == 1))
         if len(pieces) * _JOURNAL_BYTES > LINE_CHARS_MAX + 2 * _JOURNAL_BYTES:
             raise _too_long(first)
-        if lost not in (0, 1):
+        if cut not in (0, 1):
             yield first, "".join(unfinished.pop(found[1])[1])
     yield from ((first, "".join(pieces)) for first, pieces in unfinished.values())
 

@@ -232,12 +232,12 @@ def _across_new_year(values: dict[int, float]) -> Times:
     ordered = sorted(set(values.values()))
     # Of the years in which nothing happens on 29 February, nearly all lack that day.
     has_leap_day = any(0 <= value - _LEAP_DAY_S < _DAY_S for value in ordered)
-    lost_s = 0 if has_leap_day else _DAY_S
+    skipped_s = 0 if has_leap_day else _DAY_S
     year_s = 366 * _DAY_S
     pairs = itertools.pairwise([ordered[-1] - year_s, *ordered])
     (longest, first), *others = heapq.nlargest(2, ((b - a, b) for a, b in pairs))
     for index, value in values.items():
-        values[index] += (year_s - lost_s) * (value < first) - lost_s * (value > _LEAP_DAY_S)
+        values[index] += (year_s - skipped_s) * (value < first) - skipped_s * (value > _LEAP_DAY_S)
     warning = (
         "the dates have no year, and cover so many months that the order of the requests is "
         "unknown; write whole dates, or give a shorter part of the log"

@@ -201,7 +201,7 @@ class _Reset:
             raise ConfigError(f"it has format {folder.format}; use a newer umbp")
         written = self._tables[source] if source else None
         tables = filter(None, (read_table(folder.epoch_path), written))
-        foreign = folder.marked_epochs() - {at for one in tables for at in one.epochs.values()}
+        unlisted = folder.marked_epochs() - {at for one in tables for at in one.epochs.values()}
         if source:
             save_reset(source, folder)
         # The disk may have epochs of namespaces that the server's file has not listed.
@@ -214,7 +214,7 @@ class _Reset:
         confirmed = [self._is_confirmed(path, folder.path) for path in paths]
         freed = sum(remove(path).size_bytes for path in folder.rank_folders().values())
         deleted = f"; deleted {format_size(freed)} that no engine had in use" * bool(freed)
-        if foreign and _has_objects(folder, foreign):
+        if unlisted and _has_objects(folder, unlisted):
             raise ConfigError(
                 "an engine whose scheduler is on another host has KV here; run this command on "
                 "that host, which reaches all ranks"

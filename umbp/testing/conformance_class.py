@@ -14,7 +14,7 @@ from umbp.testing.conformance_upkeep import real_keys, refresh
 OptionsIn = Callable[[PoolCase, Path], Any]
 """Returns the backend's options for a case. Its files, if any, belong into the given folder."""
 
-_OWN, _EARLIER, _FOREIGN = (bytes([number]) * NAMESPACE_BYTES for number in (1, 2, 3))
+_OWN, _EARLIER, _OTHER = (bytes([number]) * NAMESPACE_BYTES for number in (1, 2, 3))
 
 
 class _Engine(Rig):
@@ -78,11 +78,11 @@ def check_labels(
                 return
             for weights in ("first", "last"):
                 backend.label_kv_on_disk(rig.options, _OWN, {"weights": weights}, "model")
-            for namespace in (_OWN, _FOREIGN):
+            for namespace in (_OWN, _OTHER):
                 rig.store_done({rig.keys(namespace, 1)[0]: 0})
         listed = backend.list_kv_on_disk(rig.options, 0) or ()
         labels = {one.namespace: one.manifest for one in listed if one.size_bytes}
-        expected = {_OWN: {"weights": "last"}, _FOREIGN: None}
+        expected = {_OWN: {"weights": "last"}, _OTHER: None}
         require(labels == expected, f"the disk lists {labels}, expected {expected}")
 
 
@@ -96,12 +96,12 @@ def check_adoption(
             if not (has_labels and implements(rig.pool, "adopt_namespaces")):
                 return
             content = {block: rig.kv.fill(BIG, block, block) for block in range(2)}
-            for block, namespace in enumerate((_EARLIER, _OWN, _FOREIGN)):
+            for block, namespace in enumerate((_EARLIER, _OWN, _OTHER)):
                 rig.store_done({rig.keys(namespace, 3)[block]: block})
-        adopted, own, foreign, new = rig.keys(_OWN, 4)
+        adopted, own, other, new = rig.keys(_OWN, 4)
         with _Engine(backend, options_in, folder, patience_s, [_EARLIER]) as rig:
             require(all(rig.exist([adopted, own])), "an adopted or an own object is not found")
-            require(not rig.exists(foreign), "an object of another namespace is found")
+            require(not rig.exists(other), "an object of another namespace is found")
             rig.require_loads({adopted: 0, own: 1}, content)
             rig.store_done({new: 0})
         with _Engine(backend, options_in, folder, patience_s) as rig:

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Prints lines, tables and progress.
 
-All output of the commands passes through here, so that foreign text stays text.
+All output of the commands passes through here, so that others' text stays text.
 """
 
 import contextlib

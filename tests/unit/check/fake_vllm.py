@@ -57,7 +57,7 @@ class FakeVllm:
     honours_salt: bool = True
     has_tokenizer: bool = True
     prefix_caching: bool = True
-    foreign: Counter = attrs.field(factory=Counter)  # Comes with each reading of the metrics.
+    of_others: Counter = attrs.field(factory=Counter)  # Comes with each reading of the metrics.
     key: str = ""
     routes: dict = attrs.field(factory=dict)
     requests: list = attrs.field(factory=list)
@@ -91,7 +91,7 @@ class FakeVllm:
             f'enable_prefix_caching="{self.prefix_caching}",'
             f'kv_cache_size_tokens="{self.reported_cache or self.cache}"}} 1'
         ]
-        self._counts.update({(0, source): count for source, count in self.foreign.items()})
+        self._counts.update({(0, source): count for source, count in self.of_others.items()})
         for engine in range(self.engines):
             for source in SOURCES:
                 labels = f'{{engine="{engine}",source="{source}"}}'

@@ -318,7 +318,9 @@ class Terminal(io.StringIO):
 )
 def test_it_asks_before_it_loads_a_server_with_traffic(check, monkeypatch, stdin, flags, goes_on):
     monkeypatch.setattr(sys, "stdin", stdin)
-    fake = FakeVllm(foreign=Counter(local_compute=50, local_cache_hit=50, external_kv_transfer=50))
+    fake = FakeVllm(
+        of_others=Counter(local_compute=50, local_cache_hit=50, external_kv_transfer=50)
+    )
     found = check(fake, *flags)
     assert bool(fake.requests) == goes_on
     assert said(found).startswith("right" if goes_on else "undecided: the server has other traffic")
@@ -329,7 +331,7 @@ def test_the_restores_of_other_clients_prove_nothing(check):
 
     def others_begin_after_the_hits(_):
         if sum(one.is_compared for one in fake.requests) > BEFORE_EVICTION:
-            fake.foreign = Counter(external_kv_transfer=100_000)
+            fake.of_others = Counter(external_kv_transfer=100_000)
         return 0
 
     fake.noise = others_begin_after_the_hits

@@ -38,27 +38,30 @@ def test_the_first_missing_object_is_where_the_hit_ends(path: Path) -> None:
     bench = make(path)
     bench.lookups.stored = {block_hash(index) for index in (0, 1, 3)}
     bench.ask(FakeRequest.of("a", 100), 0)
-    assert logged(path) == [
-        {
-            "time_s": 12.0,
-            "request": "a",
-            "epoch": 0,
-            "prompt_tokens": 100,
-            "local_tokens": 0,
-            "cause": mock.ANY,  # The history cannot tell fake hashes apart.
-            "hit_end_tokens": 32,
-            "groups": [{"group": 0, "asked": 6, "present": 3}],
-            "first_missing": {
-                "group": 0,
-                "rank": None,
-                "end_tokens": 48,
-                "hash": block_hash(2).hex(),
-                "quarantined": False,
-            },
-            "missed": [block_hash(index)[:8].hex() for index in (2, 3)],
-            "ends": [block_hash(index)[:8].hex() for index in (3, 5)],
-        }
-    ]
+    assert (
+        logged(path)
+        == [
+            {
+                "time_s": 12.0,
+                "request": "a",
+                "epoch": 0,
+                "prompt_tokens": 100,
+                "local_tokens": 0,
+                "cause": mock.ANY,  # The history cannot tell fake hashes apart.
+                "hit_end_tokens": 32,
+                "groups": [{"group": 0, "asked": 6, "present": 3}],
+                "first_missing": {
+                    "group": 0,
+                    "rank": None,
+                    "end_tokens": 48,
+                    "hash": block_hash(2).hex(),
+                    "quarantined": False,
+                },
+                "missed": [block_hash(index)[:8].hex() for index in (2, 3)],
+                "ends": [block_hash(index)[:8].hex() for index in (3, 5)],
+            }
+        ]
+    )
 
 
 def test_positions_count_what_the_engine_had(path: Path) -> None:

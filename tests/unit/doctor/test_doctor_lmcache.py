@@ -9,7 +9,7 @@ import pytest
 from fake_host import FakeHost, healthy_host
 
 from umbp.backends.memory import MemoryBackend, MemoryOptions
-from umbp.connector.foreign.lmcache import REPLACEMENTS
+from umbp.connector.migration.lmcache import REPLACEMENTS
 from umbp.connector.start.config import read_options
 from umbp.doctor.config_file import read_config_file
 from umbp.doctor.plan import EXTRA, read_plan

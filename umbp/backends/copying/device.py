@@ -80,11 +80,11 @@ _Slots = tuple[_Slot, _Slot]
 
 @attrs.frozen(eq=False)
 class _Lane:
-    """The bounce buffers of ``size`` transfers. ``is_shared`` says that they share two streams."""
+    """The bounce buffers of ``size`` transfers, which may all use the same two streams."""
 
     idle: "queue.SimpleQueue[_Slots]"
     size: int
-    is_shared: bool
+    has_other_users: bool
 
     def give_way(self, queued: "collections.deque[Event]", chunks_alone: int) -> None:
         """Waits for a transfer's queued copies until few are left, so that others get a turn.
@@ -189,7 +189,7 @@ class DeviceCopier:
                         self._gather.scatter(blocks, part, in_bounce)
                 if announce is not None and near_end is None and part.stop >= quiet_objects:
                     near_end = slot.stream.record_event()
-                if lane.is_shared and part.stop < len(offsets):
+                if lane.has_other_users and part.stop < len(offsets):
                     queued.append(slot.stream.record_event())
                     lane.give_way(queued, ARRIVAL_BYTES // (at_once * object_bytes))
             if announce is not None and near_end is not None:
@@ -223,12 +223,13 @@ class DeviceCopier:
     def _open_lane(self, pairs: Sequence[tuple[int, int]]) -> _Lane:
         """Opens two buffers for each pair of stream numbers."""
         # Streams on a CPU have no events to wait for.
-        is_shared = len(set(pairs)) < len(pairs) and self._device.type != "cpu"
+        has_other_users = len(set(pairs)) < len(pairs) and self._device.type != "cpu"
         streams = copy_streams(self._device, [*itertools.chain(*pairs)], has_priority=False)
         slots = [
-            self._open_slot(for_one_user(self._device, one, is_shared=is_shared)) for one in streams
+            self._open_slot(for_one_user(self._device, one, has_other_users=has_other_users))
+            for one in streams
         ]
-        lane = _Lane(queue.SimpleQueue(), len(pairs), is_shared)
+        lane = _Lane(queue.SimpleQueue(), len(pairs), has_other_users)
         for pair in zip(slots[::2], slots[1::2], strict=True):
             lane.idle.put(pair)
         return lane

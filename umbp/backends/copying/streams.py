@@ -52,10 +52,10 @@ class CopyStream(Protocol):
 class _DeviceStream:
     """A ``CopyStream`` for one user, who never waits for others' later work on a shared stream."""
 
-    def __init__(self, device: torch.device, stream: torch.Stream, is_shared: bool) -> None:
+    def __init__(self, device: torch.device, stream: torch.Stream, has_other_users: bool) -> None:
         self._device_type = device.type
         self._stream = stream
-        self._is_shared = is_shared
+        self._has_other_users = has_other_users
         self._end: Event | None = None
         with stream:
             self._for_events = current_stream(device)
@@ -66,7 +66,7 @@ class _DeviceStream:
 
     def __exit__(self, kind: object, error: object, traceback: object, /) -> None:
         self._stream.__exit__(kind, error, traceback)
-        if self._is_shared:
+        if self._has_other_users:
             self._end = self.record_event()
 
     def record_event(self) -> Event:
@@ -82,12 +82,14 @@ class _DeviceStream:
             self.record_event().synchronize()
 
 
-def for_one_user(device: torch.device, stream: torch.Stream, *, is_shared: bool) -> CopyStream:
+def for_one_user(
+    device: torch.device, stream: torch.Stream, *, has_other_users: bool
+) -> CopyStream:
     """Wraps a stream so that threads wait for it asleep. A CPU's stream is returned as it is.
 
-    With ``is_shared``, a wait does not cover the work that other users queue later.
+    With ``has_other_users``, a wait does not cover the work that other users queue later.
     """
-    return stream if device.type == "cpu" else _DeviceStream(device, stream, is_shared)
+    return stream if device.type == "cpu" else _DeviceStream(device, stream, has_other_users)
 
 
 def sleeping_event(device_type: str) -> Event:

@@ -108,12 +108,12 @@ def open_buffer(  # noqa: PLR0913 - keyword-only
     tensor = torch.frombuffer(memory, dtype=torch.uint8)
     if numa_node is not None:
         _prefer_node(numa_node, tensor)
-    pieces = _touched_pieces(tensor.numpy(), pause, is_shared=file is not None)
+    pieces = _touched_pieces(tensor.numpy(), pause, in_file=file is not None)
     if device_type == "cuda":
         locks = _open_locks(memory, limits.PIECE_BYTES, device_index)
         if is_replaceable:
             locks.use_small_pieces()
-        cure = _cure(is_shared=bool(file) and not is_private)
+        cure = _cure(in_file=bool(file) and not is_private)
         with ExitStack() as on_error:
             if pause is not None:
                 on_error.callback(release, tensor, pause)
@@ -167,15 +167,15 @@ def open_huge_file(size_bytes: int, numa_node: int | None, *, is_required: bool)
 
 
 def open_sample(
-    size_bytes: int, *, is_shared: bool, device_type: str, device_index: int | None
+    size_bytes: int, *, in_file: bool, device_type: str, device_index: int | None
 ) -> Any:
     """Returns a buffer that is allocated and page-locked like a pool, but for this process only.
 
-    With ``is_shared``, it lies in a memory file, as a shared pool does.
+    With ``in_file``, it lies in a memory file, as a shared pool does.
     """
     with open(create_memory_file("umbp-sample"), "r+b") as shared:
         shared.truncate(size_bytes)
-        file = Path(f"/proc/self/fd/{shared.fileno()}") if is_shared else None
+        file = Path(f"/proc/self/fd/{shared.fileno()}") if in_file else None
         return open_buffer(
             size_bytes, device_type=device_type, device_index=device_index, file=file
         )
@@ -227,16 +227,16 @@ def _open_with_hip(size_bytes: int, numa_node: int | None, device_index: int | N
 
 
 def _touched_pieces(
-    memory: npt.NDArray[np.uint8], pause: Pause | None, *, is_shared: bool
+    memory: npt.NDArray[np.uint8], pause: Pause | None, *, in_file: bool
 ) -> Iterator[slice]:
     """Faults in ``memory`` piece by piece, and yields each piece's slice. Logs the progress.
 
-    With ``is_shared``, it writes nothing. It skips the rest once ``pause`` reports a shutdown.
+    With ``in_file``, it writes nothing. It skips the rest once ``pause`` reports a shutdown.
     """
 
     def touch(part: slice) -> None:
         pages = memory[part][:: mmap.PAGESIZE]
-        if not is_shared:
+        if not in_file:
             pages.fill(0)
         elif not populate(pages.ctypes.data, len(pages) * mmap.PAGESIZE):
             # Another rank may have stored objects, so only read. That allocates, too, but the
@@ -296,8 +296,8 @@ def _rest(pause: Pause | None, seconds: float) -> None:
         raise BackendUnavailable("the engine is shutting down")
 
 
-def _cure(*, is_shared: bool) -> str:
-    if not is_shared:
+def _cure(*, in_file: bool) -> str:
+    if not in_file:
         return _SMALLER_POOL
     own = "set option dedup_tp_replicated_kv to false (each rank then registers only its share)"
     # The driver counts the pool once for each process.

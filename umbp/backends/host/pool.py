@@ -132,8 +132,8 @@ class HostPool(JobPool):
     def open_pins(self) -> PinObjects | None:
         if self._memory is None or self._buffer is None:
             raise BackendError("no KV memory is registered")
-        is_shared = self._server is not None or not self._is_local or self._asks_for_huge_pages
-        like_pool = sampler(self._memory, is_shared=is_shared)
+        in_file = self._server is not None or not self._is_local or self._asks_for_huge_pages
+        like_pool = sampler(self._memory, in_file=in_file)
         copier = open_layer_copier(self._memory, self._buffer, limits.PIECE_BYTES, like_pool)
         if copier is None:
             return None
@@ -309,14 +309,14 @@ def open_copier(memory: KVMemory, pool: "torch.Tensor", transfer_threads: int) -
     return DeviceCopier(memory, pool, 2 * transfer_threads)
 
 
-def sampler(memory: KVMemory, *, is_shared: bool) -> Callable[[int], "torch.Tensor"]:
+def sampler(memory: KVMemory, *, in_file: bool) -> Callable[[int], "torch.Tensor"]:
     """Returns a function that allocates a small buffer, page-locked like a pool for this device."""
     from umbp.backends.host.buffer import open_sample  # Imports torch.
 
     region = memory.regions[0]
     return partial(
         open_sample,
-        is_shared=is_shared,
+        in_file=in_file,
         device_type=region.device_type,
         device_index=region.device_index,
     )

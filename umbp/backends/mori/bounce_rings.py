@@ -122,7 +122,7 @@ class BounceRings:
             piece, number = next(pieces), _STREAMS[kind][index % 2]
             # With priority, because MORI's next call waits for the kernel that empties its slot.
             (stream,) = copy_streams(device, (number,), has_priority=True)
-            own = for_one_user(device, stream, is_shared=thread_count > 1)
+            own = for_one_user(device, stream, has_other_users=thread_count > 1)
             return DeviceSlot(piece, _columns(piece, memory, extra), own)
 
         host_slots = (

@@ -85,7 +85,7 @@ class SharedPool(WorkerPool):
             raise BackendError("KV memory is already registered")
         if self._is_closed:
             raise BackendError("the pool is closed")
-        stand_in = sampler(memory, is_shared=True)(_STAND_IN_BYTES)
+        stand_in = sampler(memory, in_file=True)(_STAND_IN_BYTES)
         copier = open_copier(memory, stand_in, self._options.transfer_threads)
         with self._lock:
             self._memory, self._copier = memory, copier
@@ -107,7 +107,7 @@ class SharedPool(WorkerPool):
     def open_pins(self) -> PinObjects | None:
         if self._memory is None:
             raise BackendError("no KV memory is registered")
-        like_pool = sampler(self._memory, is_shared=True)
+        like_pool = sampler(self._memory, in_file=True)
         stand_in = like_pool(_STAND_IN_BYTES)
         layers = open_layer_copier(self._memory, stand_in, limits.PIECE_BYTES, like_pool)
         if layers is None:

@@ -33,7 +33,7 @@ _RELEASE_S: Final = 120.0
 _LOOK_S: Final = 0.2
 
 
-class ForeignDisk(ConfigError):
+class UnservedDisk(ConfigError):
     """Raised if a disk has KV of several data-parallel engines, which no server can use."""
 
 
@@ -186,7 +186,7 @@ class PoolSettings:
 
 
 def _require_one_engine(disk_path: str) -> None:
-    """Raises ``ForeignDisk`` if the disk has KV of data-parallel engines beyond the first.
+    """Raises ``UnservedDisk`` if the disk has KV of data-parallel engines beyond the first.
 
     A server uses only the first engine's folders. The others would keep their space forever.
     """
@@ -196,7 +196,7 @@ def _require_one_engine(disk_path: str) -> None:
         own = own_folder(disk_path)
         folders = own.rank_folders().items()
         if indexes := {dp for (dp, _), path in folders if dp and segments.stems(path)}:
-            raise ForeignDisk(
+            raise UnservedDisk(
                 f"option disk_path is {disk_path!r}, where {len(indexes) + 1} data-parallel "
                 'engines of backend "memory" have their KV, and backend "shared" cannot join their '
                 f"folders; set another disk_path, or delete that KV: {own.removal_command}"

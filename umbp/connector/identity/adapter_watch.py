@@ -76,15 +76,15 @@ class AdapterWatch:
         return adapter
 
     def begin_step(self, metadata: StepMetadata, *, checks_weights: bool) -> None:
-        """Queues a report for each changed adapter, or for every adapter after a lost step.
+        """Queues a report for each changed adapter, or for every adapter after a dropped step.
 
         With ``checks_weights``, it first reads all LoRA slots again, to find direct writes.
         """
         if checks_weights and self._worker is not None:
             self._slots.check(self._worker)
         self._step = metadata.number
-        if metadata.lost:
-            self._seen, self._told = {}, {}  # Their reports may be lost, too.
+        if metadata.dropped:
+            self._seen, self._told = {}, {}  # Their reports may be dropped, too.
         self._look()
 
     def take_reports(self) -> tuple[LoadedAdapter, ...]:

@@ -207,7 +207,7 @@ class AdapterHashes:
         wrong = []
         while self._computing and self._computing[0][0] <= step:
             number, computing = self._computing.popleft()
-            if number == step:  # All KV of a lost step is dropped anyway.
+            if number == step:  # All KV of a dropped step is discarded anyway.
                 wrong = [
                     one for one in computing if not (one.is_private or self._is_right(one, news))
                 ]

@@ -142,8 +142,8 @@ def survey_disk(
         if one.manifest and hidden(one.manifest) != one.manifest
     }
     written |= {namespace: (label, name) for namespace, label in (labels | {own: manifest}).items()}
-    has_lost_label = any(one.namespace == own and not one.manifest for one in stored)
-    writers = {WRITERS: [UNKNOWN_RELEASE] * has_lost_label + [__version__]}
+    lacks_label = any(one.namespace == own and not one.manifest for one in stored)
+    writers = {WRITERS: [UNKNOWN_RELEASE] * lacks_label + [__version__]}
     for namespace, (label, source) in written.items():
         config.backend.label_kv_on_disk(
             config.backend_options,

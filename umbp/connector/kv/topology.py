@@ -95,7 +95,7 @@ class Topology:
 
     @pools.default
     def _equal_pools(self) -> tuple[PoolSite, ...]:
-        return PoolSite.equal(self.rank_count, is_shared=self.has_one_pool)
+        return PoolSite.equal(self.rank_count, has_one_pool=self.has_one_pool)
 
     @classmethod
     def of_ranks(cls, ranks: Sequence[RankKV], backend: type[Backend], options: Any) -> "Topology":

@@ -93,7 +93,7 @@ class LookupLog:
         local, name = context.local_tokens, cause.value
         self._add(context, local, hit_end_tokens=local, cause=name, failure=name)
 
-    def note_lost_hit(self, context: RequestContext, cause: MissCause, reason: str = "") -> None:
+    def note_unused_hit(self, context: RequestContext, cause: MissCause, reason: str = "") -> None:
         """Logs that a request has not got the hit of its last lookup, in a line that amends it."""
         name = cause.value
         self._add(context, context.local_tokens, amends=True, cause=name, failure=reason or name)

@@ -11,7 +11,7 @@ cause            vLLM's cache loses    pinned stores  requests with such KV
 ================ ===================== ============== ==========================================
 a reset          all                   all            go on with a cache salt of their own
 new weights      all                   all            go on with a cache salt of their own
-a lost step      all                   from that step go on with a salt, or load again
+a dropped step   all                   from that step go on with a salt, or load again
 a failed load    the hashes from there these hashes   compute them again, or go on with a salt
 another adapter  the requests' hashes  these hashes   start again, without the step's token
 a doubtful load  nothing               their hashes   go on, and store nothing
@@ -66,7 +66,7 @@ class Invalidation:
         # New weights may have computed their blocks, and other engines may stay in the old epoch.
         self._driver.withdraw_stores(lambda _: True)
 
-    # ------------------------------------------------------------ a lost step
+    # ------------------------------------------------------------ a dropped step
 
     def drop_stores(self, first_step: int = 0) -> None:
         """Gives up the unsent stores of steps from ``first_step`` on, and all deferred stores."""
@@ -75,7 +75,7 @@ class Invalidation:
             self._lazy.take_deferred()
 
     def drop_cache(self) -> None:
-        """Empties vLLM's prefix cache after a lost step, because any KV there may build on it.
+        """Empties vLLM's prefix cache after a dropped step, because any KV there may build on it.
 
         Also tells the core that the KV of each admitted request may be wrong.
         """

@@ -112,7 +112,7 @@ class TokenMatcher:
         return None, False
 
     def _offer(self, request: Request, tokens: int, parks: bool) -> tuple[int, bool]:
-        if parks and any(map(_has_lost_load, self._unstarted)):
+        if parks and any(map(_has_failed_load, self._unstarted)):
             # vLLM still reserves blocks for that request, and only a load must fit beside them.
             return 0, False
         self._scheduler.allow_load(request)
@@ -252,7 +252,7 @@ class TokenMatcher:
         )
 
 
-def _has_lost_load(request: Request) -> bool:
+def _has_failed_load(request: Request) -> bool:
     """Returns whether a request that has got blocks is back in the queue, without any KV."""
     is_queued = request.status.name in WANTING and not facts.is_loading(request)
     return is_queued and not request.num_computed_tokens

@@ -212,7 +212,7 @@ class MissExplainer:
                 cause = self._options.why_no_load(request) or self._why_unused(context)
                 self.skipped(context, cause)
             elif context.state is RequestState.ANSWERED and context.hit_end_tokens > begin:
-                self._log.note_lost_hit(context, self._why_unused(context))
+                self._log.note_unused_hit(context, self._why_unused(context))
 
     def _why_unused(self, context: RequestContext) -> MissCause:
         has_other = self._scheduler.sees_queue and self._scheduler.batch.has_other_connector
@@ -224,10 +224,10 @@ class MissExplainer:
         """Logs the loads that fail without reaching the pool."""
         for plan in plans:
             if (context := self._core.requests.get(plan.request_id)) is not None:
-                self._log.note_lost_hit(context, MissCause.LOAD_NOT_STARTED)
+                self._log.note_unused_hit(context, MissCause.LOAD_NOT_STARTED)
 
     def job_reported(self, report: RankResult, now_s: float) -> None:
-        """Logs a lost hit if ``report`` is the first failure of a load on any rank.
+        """Logs an unused hit if ``report`` is the first failure of a load on any rank.
 
         Call this before the core gets the report.
         """
@@ -244,7 +244,7 @@ class MissExplainer:
         else:
             cause = MissCause.LOAD_FAILED if load.epoch == self._core.epoch else MissCause.RESET
         reason = f"rank {report.rank}: {report.reason}" if report.reason else ""
-        self._log.note_lost_hit(context, cause, reason)
+        self._log.note_unused_hit(context, cause, reason)
 
 
 def _unless_short(cause: MissCause, context: RequestContext) -> MissCause:

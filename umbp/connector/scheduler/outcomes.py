@@ -26,7 +26,7 @@ _STEPS_MAX: Final = 1024
 
 @attrs.define(eq=False, slots=False, kw_only=True)
 class Outcomes:
-    """Tracks each planned step until its result comes, and has the KV of lost steps dropped."""
+    """Tracks each planned step until its result comes, and discards the KV of dropped steps."""
 
     _driver: CoreDriver
     _rules: GroupRules
@@ -41,14 +41,14 @@ class Outcomes:
         self._suspects: list[str] = []
 
     def begin_planning(self) -> None:
-        """Records that vLLM begins to plan a step, and drops KV that may build on a lost step.
+        """Records that vLLM begins to plan a step, and discards KV that a dropped step may taint.
 
-        A step is lost if its planning never ended, or its result never came. The unsent stores are
-        then given up, and vLLM's prefix cache is emptied.
+        A step is dropped if its planning never ended, or its result never came. The unsent stores
+        are then given up, and vLLM's prefix cache is emptied.
         """
         if self._steps.begin():
             self._give_up(has_recovered=False)
-        elif self._steps.has_lost_step:
+        elif self._steps.has_dropped_step:
             self._suspects = self._with_blocks(self._suspects)
             self._invalidation.drop_stores()
             if not self._suspects:
@@ -61,7 +61,7 @@ class Outcomes:
         sent: Sequence[TransferLease],
         admitted: Sequence[RequestContext],
     ) -> PlannedStep[StepRecord]:
-        """Returns a new step under way, and adds the messages of lost steps to ``message``.
+        """Returns a new step under way, and adds the messages of dropped steps to ``message``.
 
         ``sent`` lists the step's transfers, and ``admitted`` the requests that have got blocks in
         it. Raises ``UsageError`` if the results of steps never show, so that no store can start.
@@ -94,14 +94,14 @@ class Outcomes:
         return None
 
     def received(self, output: Step) -> None:
-        """Ends a step whose result vLLM has. Earlier steps without a result count as lost.
+        """Ends a step whose result vLLM has. Earlier steps without a result count as dropped.
 
-        After such a loss, gives up the unsent stores and empties vLLM's prefix cache.
+        Then it gives up the unsent stores and empties vLLM's prefix cache.
         """
         if (number := self.number_of(output)) is None:
             return
         if count := number - self._steps.oldest:
-            self._lose(count)
+            self._drop_steps(count)
         self._receive()
         if count:
             self._give_up(has_recovered=False)
@@ -118,21 +118,21 @@ class Outcomes:
         if not any(later):
             self._scheduler.free_copied()
 
-    def lose(self) -> None:
-        """Counts all steps under way as lost, after vLLM's recovery from a failure.
+    def drop_all(self) -> None:
+        """Counts all steps under way as dropped, after vLLM's recovery from a failure.
 
         Gives up their stores, and empties vLLM's prefix cache.
         """
         if self._steps.under_way:
-            had_lost_step, first = self._steps.has_lost_step, self._steps.oldest
-            self._lose(len(self._steps.under_way))
-            self._give_up(has_recovered=not had_lost_step, first_step=first)
+            had_dropped_step, first = self._steps.has_dropped_step, self._steps.oldest
+            self._drop_steps(len(self._steps.under_way))
+            self._give_up(has_recovered=not had_dropped_step, first_step=first)
 
-    def _lose(self, count: int) -> None:
-        self.mail.note_loss([step.source.message for step in self._steps.lose(count)])
+    def _drop_steps(self, count: int) -> None:
+        self.mail.note_drop([step.source.message for step in self._steps.drop(count)])
 
     def _give_up(self, *, has_recovered: bool, first_step: int = 0) -> None:
-        """Warns of lost steps, gives up unsent stores, and empties vLLM's prefix cache if it can.
+        """Warns of dropped steps, gives up unsent stores, and empties vLLM's cache if it can.
 
         If vLLM ``has_recovered``, the stores from before ``first_step`` stay. Otherwise, umbp
         stores nothing until the requests that now have blocks have ended.

@@ -52,7 +52,7 @@ class PrefillWatch(PrefillTimes):
         """Learns from the steps that have finished."""
         while self._timed and self._timed[0][0].number < self._core.steps.oldest:
             step, position = self._timed.popleft()
-            if step.seconds:  # A lost step has none.
+            if step.seconds:  # A dropped step has none.
                 self.note(step.tokens, position, step.seconds)
                 self._busy_s = _LOAD_S * self.busy_share(step.planned_s) + step.seconds
                 self._counted_s = step.planned_s

@@ -287,7 +287,7 @@ class SchedulerSide:
             driver=self._driver, rules=rules, invalidation=invalidation, scheduler=scheduler
         )
         scheduler.reset_despite_pins(self._resets)
-        scheduler.on_fault(self._outcomes.lose)
+        scheduler.on_fault(self._outcomes.drop_all)
 
     @property
     def model_version(self) -> int:
@@ -426,7 +426,7 @@ class SchedulerSide:
         self._dry_watch.look(self.core.counters)
 
     def begin_planning(self) -> None:
-        """Runs before ``Scheduler.schedule``: cleans up after lost steps, and looks for resets."""
+        """Runs before ``Scheduler.schedule``: handles dropped steps, and looks for resets."""
         if self.core.steps.is_planning:
             self._admission.forget_finished()
         self._outcomes.begin_planning()
@@ -436,7 +436,7 @@ class SchedulerSide:
             self.adapters.begin_step()
 
     def end_planning(self) -> None:
-        """Records that ``Scheduler.schedule`` has returned, so the step does not count as lost."""
+        """Records that ``Scheduler.schedule`` has returned, so the step is not a dropped one."""
         self.core.steps.end_planning()
 
     def step_metadata(self, output: Step) -> StepMetadata:

@@ -14,13 +14,13 @@ from umbp.backends.base import Backend, HostSite, PoolSite
 from umbp.backends.lookup.ports import RemoteSocket
 from umbp.backends.lookup.sockets import private_directory_of, socket_path
 from umbp.backends.registry import find_backend, installed_backends
-from umbp.connector.foreign.translation import (
+from umbp.connector.kv.topology import Topology
+from umbp.connector.migration.translation import (
     DEFAULT_BACKEND,
-    FOREIGN_NAMES,
+    TRANSLATED_NAMES,
     Translation,
     translate,
 )
-from umbp.connector.kv.topology import Topology
 from umbp.connector.vllm_compat.engine import is_one_of_several_servers
 from umbp.connector.vllm_compat.numa_bind import binds_workers, worker_nodes
 from umbp.errors import ConfigError
@@ -269,7 +269,7 @@ def _refuse_options_of_other_backends(
 def options_beside_connectors(extra: Mapping[str, Any], backend: type[Backend]) -> list[str]:
     """Returns umbp's options in the extra config of a ``MultiConnector``, which ignores them."""
     ours = attrs.fields_dict(ConnectorOptions) | attrs.fields_dict(backend.options_type)
-    return sorted(extra.keys() & (ours.keys() | FOREIGN_NAMES))
+    return sorted(extra.keys() & (ours.keys() | TRANSLATED_NAMES))
 
 
 def check_backend(

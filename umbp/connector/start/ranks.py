@@ -13,8 +13,8 @@ from typing import Final
 
 import attrs
 
-from umbp.connector.foreign.tiers import shown_url
-from umbp.connector.foreign.translation import Translation
+from umbp.connector.migration.tiers import shown_url
+from umbp.connector.migration.translation import Translation
 from umbp.connector.start.config import ConnectorOptions, own_options, read_options
 from umbp.connector.vllm_compat.listed import Listed, listed_connectors
 from umbp.errors import ConfigError, UmbpError

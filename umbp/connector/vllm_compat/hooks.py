@@ -86,7 +86,7 @@ _GPU_WORKER: Final = "v1.worker.gpu_worker.Worker"
 
 _RESETS: Final = "cases/test_busy_resets.py"
 _FAILURES: Final = "cases/test_failed_steps.py"
-_LOST: Final = "property/test_second_connector.py"
+_FAILED: Final = "property/test_second_connector.py"
 _BESIDE: Final = "cases/test_other_connectors.py"
 _REUSE: Final = "cases/test_gpu_blocks.py"
 _LAZY: Final = "cases/test_lazy_offload.py"
@@ -116,7 +116,7 @@ _IN_PRETEND: Final = f"{_HERE}pretend_gpu.py"
 
 _ASK_OFFLOAD: Final = "a way for a connector to say that it only offloads"
 _ASK_RESET: Final = "a reset that asks the connector first, and ignores the blocks that it pins"
-_ASK_AGAIN: Final = "a method that returns a request with a lost load to the queue"
+_ASK_AGAIN: Final = "a method that returns a request with a failed load to the queue"
 _ASK_FAULT: Final = "a call of the connector after a failed step, and a recovery that frees all"
 _ASK_SEARCH: Final = "a search for hits that takes a pool and groups, and counts a window's margin"
 _ASK_WEIGHTS: Final = "a call of the connector before any weight changes"
@@ -220,13 +220,13 @@ HOOKS: Final = (
          writes="deferred_waiting prefill_capacity_bound",
          ask="a reason with the result None, or a request that is deferred only for that step"),
     Hook(_REQUEST, "let a request whose load has failed wait, or load from umbp",
-         _LOST, Stake.HANGS, writes="has_failed_kv_load", since=(0, 36), where=_IN_SCHEDULER,
+         _FAILED, Stake.HANGS, writes="has_failed_kv_load", since=(0, 36), where=_IN_SCHEDULER,
          ask="a bar only on the connector whose load has failed"),
     Hook(_SCHEDULER, "load again for a request that has lost its blocks",
-         _LOST, Stake.HANGS, writes="_inflight_prefills", fields="kv_cache_manager",
+         _FAILED, Stake.HANGS, writes="_inflight_prefills", fields="kv_cache_manager",
          where=_IN_SCHEDULER, ask=_ASK_AGAIN),
     Hook(_SCHEDULER, "load again for a request that has lost its blocks",
-         _LOST, Stake.HANGS, calls="_unreserve_parked", since=(0, 34)),
+         _FAILED, Stake.HANGS, calls="_unreserve_parked", since=(0, 34)),
     Hook(_GROUP, "keep blocks that nothing fills out of the cache",
          _FILLS, Stake.TOKENS, writes="num_cached_block", fields="block_pool req_to_blocks",
          where=_IN_MANAGER, ask=_ASK_FILLED),
@@ -443,7 +443,7 @@ HOOKS: Final = (
          where=_IN_RUNNING, ask=_ASK_WEIGHTS),
     Hook("v1.executor.abstract.Executor", "notice a program's call",
          "e2e/test_changed_models.py", Stake.TOKENS, replaces="collective_rpc",
-         where=f"{_HERE}calls.py", ask="calls of the connector around a worker's foreign call"),
+         where=f"{_HERE}calls.py", ask="calls of the connector around a program's call"),
     Hook(_SCHEDULER, "notice what a program changes in an engine in its own process",
          "e2e/test_changed_models.py", Stake.TOKENS, calls="has_unfinished_requests",
          replaces="add_request schedule update_from_output", finds="update_from_output",

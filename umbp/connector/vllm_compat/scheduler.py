@@ -173,7 +173,7 @@ class ForeignScheduler(_AnyScheduler):
             log_advice(launch)
         is_alone = not launch.has_other_connector
         if launch.has_fault_tolerance and is_alone and hasattr(scheduler, "defer_block_free"):
-            # vLLM frees blocks late only for loads, and would wait for ever for a lost step.
+            # vLLM frees blocks late only for loads, and would wait for ever for a dropped step.
             scheduler.defer_block_free = False
         return cls(scheduler, manager, may_transfer=is_alone and not launch.has_fault_tolerance)
 
@@ -380,10 +380,10 @@ class VllmScheduler(_AnyScheduler):
         _follow_faults()
 
     def recover(self, steps_under_way: int) -> None:
-        """Drops all KV that vLLM has, after it has lost steps, and makes loading requests restart.
+        """Discards all KV that vLLM has after dropped steps, and makes loading requests restart.
 
-        It also frees the blocks that waited for a lost step. ``steps_under_way`` counts the steps
-        that compute and may still return.
+        It also frees the blocks that waited for a dropped step. ``steps_under_way`` counts the
+        steps that compute and may still return.
 
         vLLM evicts only what running requests were to compute. That leaves the blocks of a load
         inside such a step, those of aborted requests, and those of waiting requests.

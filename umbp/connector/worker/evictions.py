@@ -34,7 +34,7 @@ class EvictionWatch:
     def begin_step(self, *, after_failure: bool) -> None:
         """Begins a step's record of evictions. ``after_failure``, ``take`` repeats the recent ones.
 
-        A failed step may have lost their reports.
+        A failed step may have dropped their reports.
         """
         if after_failure:
             self._undecided += itertools.chain(*self._recent)

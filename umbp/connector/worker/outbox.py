@@ -20,7 +20,7 @@ class Outbox:
         self._results: list[RankResult] = []
 
     def catch_up(self, metadata: StepMetadata) -> None:
-        """Fails the transfers of steps that this worker has missed, and repeats lost results."""
+        """Fails the transfers of steps that this worker has missed, and repeats unheard results."""
         for missed in self._mail.open(metadata):
             for plan in (*missed.loads, *missed.refused):
                 self._put_missed(plan, is_awaited=not (plan.synchronous or plan.is_promised))

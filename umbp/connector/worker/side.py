@@ -171,7 +171,7 @@ class WorkerSide:
         self._outbox.catch_up(metadata)
         if self._evictions is not None:
             # Also with repeated job results, which may announce what has been evicted since.
-            self._evictions.begin_step(after_failure=bool(metadata.lost or metadata.repeat))
+            self._evictions.begin_step(after_failure=bool(metadata.dropped or metadata.repeat))
         if self._refreshes:
             self._refresh()
         if metadata.epoch != self._epochs.current:

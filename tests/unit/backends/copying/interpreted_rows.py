@@ -81,8 +81,8 @@ def check_self_test() -> None:
     """The copier tries its kernel on memory like the pool's, and notices if it reads elsewhere."""
     memory = make_kv_memory(KVShape.BLH, [GroupShape(1, (64,))], block_count=BLOCK_COUNT).memory
     pool = torch.zeros(4096, dtype=torch.uint8)
-    for is_shared in (False, True):
-        like_pool = partial(open_sample, is_shared=is_shared, device_type="cpu", device_index=None)
+    for in_file in (False, True):
+        like_pool = partial(open_sample, in_file=in_file, device_type="cpu", device_index=None)
         DeviceLayerCopier(memory, pool, 1024, like_pool)
     assert not pool.any()
 

@@ -32,7 +32,7 @@ STAGES = (
     [Cut(0, 0, 2, ((0, 16),))],
 )
 LAST = len(STAGES) - 1
-like_pool = partial(open_sample, is_shared=False, device_type="cuda", device_index=0)
+like_pool = partial(open_sample, in_file=False, device_type="cuda", device_index=0)
 
 every_pace = pytest.mark.parametrize("pace", Pace, ids=lambda pace: pace.name)
 both_streams = pytest.mark.parametrize("is_urgent", [False, True], ids=["background", "urgent"])

@@ -46,7 +46,7 @@ class Bench:
         return open_copier(self.memory, self.pool, threads)
 
     def layers(self):
-        sample = partial(open_sample, is_shared=False, device_type="cuda", device_index=0)
+        sample = partial(open_sample, in_file=False, device_type="cuda", device_index=0)
         return DeviceLayerCopier(self.memory, self.pool, len(self.pool), sample)
 
     def rings(self, threads):

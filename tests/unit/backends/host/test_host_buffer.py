@@ -91,11 +91,11 @@ def test_a_gpu_s_pool_is_registered_in_pieces_and_unregistered_before_it_is_free
     assert runtime.were_mapped == [True] * 3
 
 
-@pytest.mark.parametrize("is_shared", [False, True])
-def test_a_sample_is_mapped_and_registered_like_its_pool(runtime, is_shared):
-    sample = open_sample(1 << 16, is_shared=is_shared, device_type="cuda", device_index=0)
+@pytest.mark.parametrize("in_file", [False, True])
+def test_a_sample_is_mapped_and_registered_like_its_pool(runtime, in_file):
+    sample = open_sample(1 << 16, in_file=in_file, device_type="cuda", device_index=0)
     assert runtime.registered == {sample.data_ptr(): 1 << 16}
-    assert ("sh" in mapping_flags(sample.data_ptr())) == is_shared
+    assert ("sh" in mapping_flags(sample.data_ptr())) == in_file
 
 
 def test_a_pool_is_registered_and_unregistered_on_its_own_gpu(runtime, monkeypatch):

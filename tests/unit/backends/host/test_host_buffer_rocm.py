@@ -82,11 +82,11 @@ def test_the_driver_allocates_a_private_pool_and_frees_it_with_its_last_view(cal
 
 
 @pytest.mark.parametrize(
-    ("is_shared", "expected"),
+    ("in_file", "expected"),
     [(False, ["hipHostMalloc", "hipHostFree"]), (True, ["hipHostRegister", "hipHostUnregister"])],
 )
-def test_only_shared_memory_is_registered(calls, is_shared, expected):
-    buffer.open_sample(SIZE, is_shared=is_shared, **ON_A_GPU)
+def test_only_shared_memory_is_registered(calls, in_file, expected):
+    buffer.open_sample(SIZE, in_file=in_file, **ON_A_GPU)
     assert calls == [(name, 0) for name in expected]
 
 

@@ -36,7 +36,7 @@ from umbp.utils.private_files import open_locked
 _PATIENCE_S: Final = 1.0
 """How long a pool without folders waits for the lock of the file that lists all claimants."""
 
-_LOST: Final = (errno.ENOTCONN, errno.ESTALE)
+_LAPSED: Final = (errno.ENOTCONN, errno.ESTALE)
 """The errors of a descriptor whose volume was mounted again, or has forgotten it."""
 
 
@@ -87,7 +87,7 @@ class Claim:
 
         Raises ``OSError`` and ``NewerFormat``.
         """
-        if self._locks and not self.is_lost():
+        if self._locks and not self.has_lapsed():
             return True
         if self._locks:
             self.release()
@@ -101,7 +101,7 @@ class Claim:
             except _LineBusyError:
                 return False
             except OSError as error:
-                if error.errno in _LOST:
+                if error.errno in _LAPSED:
                     self.release()
                 raise
         # Also on a volume that is too full for the line: only its holder can make room.
@@ -122,7 +122,7 @@ class Claim:
             return self._is_outranked(line) or (not all(ours) and self._has_strangers(line))
         return False
 
-    def is_lost(self) -> bool:
+    def has_lapsed(self) -> bool:
         """Returns whether the volume has dropped a folder's lock, as after a new mount.
 
         Raises ``BackendError`` if the folder was deleted.
@@ -131,7 +131,7 @@ class Claim:
             if not all(os.fstat(lock).st_nlink for lock in self._locks):
                 raise BackendError(f"{self._share.folder.path} was deleted")
         except OSError as error:
-            if error.errno not in _LOST:
+            if error.errno not in _LAPSED:
                 raise
             return True
         return False

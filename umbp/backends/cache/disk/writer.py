@@ -245,7 +245,7 @@ class Writer:
 
     def _keeps_folders(self, is_closing: bool) -> bool:
         """Returns whether this pool keeps its folders. If a round is due, it checks the disk."""
-        if self.claim.is_lost():
+        if self.claim.has_lapsed():
             return False
         if is_closing or time.monotonic() < self._next_round_s:
             return True

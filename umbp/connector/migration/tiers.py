@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from umbp.backends.cache.store.url import StoreUrl
-from umbp.connector.foreign.table import TIERS
+from umbp.connector.migration.table import TIERS
 from umbp.errors import ConfigError
 
 _VARIABLES: Final = {

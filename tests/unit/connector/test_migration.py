@@ -11,8 +11,8 @@ from doctor_findings import assert_found, found
 from fake_host import healthy_host
 
 from umbp.backends.memory import MemoryBackend, MemoryOptions
-from umbp.connector.foreign.table import TABLE, TIERS, Same
-from umbp.connector.foreign.translation import FOREIGN_NAMES
+from umbp.connector.migration.table import TABLE, TIERS, Same
+from umbp.connector.migration.translation import TRANSLATED_NAMES
 from umbp.connector.start.config import own_options, read_options
 from umbp.connector.start.ranks import compare_ranks
 from umbp.doctor.plan import read_plan
@@ -345,15 +345,15 @@ def test_a_node_has_vllms_address_of_the_host(monkeypatch):
 )
 def test_umbps_own_options_stay_as_they_are(ours):
     translation = own_options(ours, rank_count=RANKS)
-    assert (translation.options, translation.is_foreign) == (ours, False)
+    assert (translation.options, translation.is_translated) == (ours, False)
 
 
 def test_a_backend_keeps_its_own_options_whatever_their_names():
-    fields = {name: option("", help="Its own.") for name in FOREIGN_NAMES}
+    fields = {name: option("", help="Its own.") for name in TRANSLATED_NAMES}
     kind = attrs.make_class("Options", fields, bases=(MemoryOptions,), frozen=True)
-    kind.__annotations__ = dict.fromkeys(FOREIGN_NAMES, str)
+    kind.__annotations__ = dict.fromkeys(TRANSLATED_NAMES, str)
     backend = type("Other", (MemoryBackend,), {"options_type": kind})
-    given = dict.fromkeys(FOREIGN_NAMES, "x")
+    given = dict.fromkeys(TRANSLATED_NAMES, "x")
     options = read_options({"backend": "other", **given}, lambda _: backend)[2]
     assert {name: getattr(options, name) for name in given} == given
 

@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Turns a configuration for one of vLLM's connectors into umbp's options.
 
-Options without a foreign name stay exactly as they are. So does an option that the chosen backend
-declares itself, whatever its name.
+Options that no other connector has stay exactly as they are. So does an option that the chosen
+backend declares itself, whatever its name.
 """
 
 import contextlib
@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 import attrs
 
 from umbp.connector.advice import FROM_LMCACHE
-from umbp.connector.foreign.lmcache import replacements
-from umbp.connector.foreign.table import (
+from umbp.connector.migration.lmcache import replacements
+from umbp.connector.migration.table import (
     TABLE,
     TIERS,
     ByValue,
@@ -25,13 +25,13 @@ from umbp.connector.foreign.table import (
     Tuning,
     times,
 )
-from umbp.connector.foreign.tiers import folder_tier, folder_url, shown_url
+from umbp.connector.migration.tiers import folder_tier, folder_url, shown_url
 from umbp.errors import ConfigError
 from umbp.options import format_size, parse_option, show_value
 from umbp.utils.values import parse_size
 
 DEFAULT_BACKEND: Final = "memory"
-FOREIGN_NAMES: Final = frozenset(name.partition(".")[0] for name in TABLE)
+TRANSLATED_NAMES: Final = frozenset(name.partition(".")[0] for name in TABLE)
 
 _DISK_BYTES: Final = 100 << 30
 """What ``SimpleCPUOffloadConnector`` takes on the disk for each rank by default."""
@@ -58,14 +58,14 @@ class Translation:
 
     Attributes:
         options: All options, as a user of umbp would write them.
-        is_foreign: Whether the user wrote an option of another connector.
+        is_translated: Whether the user wrote an option of another connector.
         sources: For each option that has come from another name, that name.
         differences: What the user must be warned of.
         known: The options that umbp itself declares. Any other may hold a credential.
     """
 
     options: dict[str, Any]
-    is_foreign: bool = False
+    is_translated: bool = False
     sources: dict[str, str] = attrs.Factory(dict)
     differences: list[Difference] = attrs.Factory(list)
     known: frozenset[str] = frozenset({"backend"})
@@ -79,7 +79,7 @@ class Translation:
 
     @property
     def advised_options(self) -> dict[str, Any]:
-        """The options that the user should write in place of the foreign ones."""
+        """The options that the user should write in place of the other connector's."""
         return {name: one for name, one in self.shown_options.items() if (name, one) != _LRU}
 
     def explain(self, error: ConfigError) -> ConfigError:
@@ -103,28 +103,28 @@ def translate(
         sources = {} if "backend" in raw else {"backend": "mode"}
         raise Translation({}, sources=sources).explain(error) from None
     owners = {name: one for one in types for name in attrs.fields_dict(one)}
-    if fixes := replacements(name for name in raw if name not in {*owners, *FOREIGN_NAMES}):
+    if fixes := replacements(name for name in raw if name not in {*owners, *TRANSLATED_NAMES}):
         raise ConfigError(f"umbp takes no options of LMCache; remove them; {fixes}; {FROM_LMCACHE}")
-    names = (raw.keys() & FOREIGN_NAMES) - owners.keys()
+    names = (raw.keys() & TRANSLATED_NAMES) - owners.keys()
     result = Translation({name: raw[name] for name in raw if name not in names}, bool(names))
     result.known = _declared_by_umbp(types)
-    foreign = {name: raw[name] for name in raw if name in names and raw[name] is not None}
-    foreign |= folder_tier(foreign.pop(TIERS, []))
-    if "cpu_bytes_to_use_per_rank" in foreign:
-        foreign.pop("cpu_bytes_to_use", None)  # As in vLLM.
-    meanings = {name: _meaning(name, value) for name, value in foreign.items()}
+    theirs = {name: raw[name] for name in raw if name in names and raw[name] is not None}
+    theirs |= folder_tier(theirs.pop(TIERS, []))
+    if "cpu_bytes_to_use_per_rank" in theirs:
+        theirs.pop("cpu_bytes_to_use", None)  # As in vLLM.
+    meanings = {name: _meaning(name, value) for name, value in theirs.items()}
     is_shared = backend == "shared"
     if is_shared:
-        meanings |= _sizes_of_host(result, foreign, rank_count)
+        meanings |= _sizes_of_host(result, theirs, rank_count)
     if backend == "memory" or is_shared:
         meanings |= _huge_pages_if_free(result, meanings)
-        if _ROOT_DIR in foreign:
+        if _ROOT_DIR in theirs:
             meanings[_ROOT_DIR] = _meaning_of_folder(result, is_shared=is_shared)
     for name, meaning in meanings.items():
         if isinstance(meaning, Lacking):
             # A tier's settings may hold credentials.
-            is_known = name in TABLE and not isinstance(foreign[name], dict | list)
-            shown = show_value(foreign[name]) if is_known else "set"
+            is_known = name in TABLE and not isinstance(theirs[name], dict | list)
+            shown = show_value(theirs[name]) if is_known else "set"
             raise ConfigError(
                 f"option {name} is {shown}, but umbp has no {meaning.feature}; {meaning.advice}"
             )
@@ -132,11 +132,11 @@ def translate(
         if isinstance(meaning, Tuning):
             _ignore(result, name, meaning.reason)
         elif isinstance(meaning, Same):
-            _rename(result, name, foreign[name], meaning, owners)
+            _rename(result, name, theirs[name], meaning, owners)
     if backend == "memory" or is_shared:
-        _keep_meaning_of_memory(result, foreign, owners, rank_count)
-    if result.is_foreign:
-        _keep_defaults(result, foreign, owners)
+        _keep_meaning_of_memory(result, theirs, owners, rank_count)
+    if result.is_translated:
+        _keep_defaults(result, theirs, owners)
         if backend == "memory" and _LRU in result.options.items():
             what = 'option eviction_policy is "lru", which turns off umbp\'s own, better policy'
             result.differences.append(Difference(what, "delete option eviction_policy"))
@@ -146,7 +146,7 @@ def translate(
 
 
 def _sizes_of_host(
-    result: Translation, foreign: Mapping[str, Any], rank_count: int
+    result: Translation, theirs: Mapping[str, Any], rank_count: int
 ) -> dict[str, Meaning]:
     """Returns meanings that turn vLLM's sizes for one engine into a shared ``capacity_bytes``.
 
@@ -160,7 +160,7 @@ def _sizes_of_host(
         )
     meanings: dict[str, Meaning] = {}
     for name, count in (("cpu_bytes_to_use", 1), ("cpu_bytes_to_use_per_rank", rank_count)):
-        if name in foreign:
+        if name in theirs:
             meanings[name] = Same("capacity_bytes", functools.partial(times, count))
             what = f"option {name} sized the pool of each engine, and now sizes one pool for all"
             advice = "set option capacity_bytes to the total for the host"
@@ -192,15 +192,15 @@ def _meaning_of_folder(result: Translation, *, is_shared: bool) -> Meaning:
 def _huge_pages_if_free(
     result: Translation, meanings: Mapping[str, Meaning | None]
 ) -> dict[str, Meaning]:
-    """Returns meanings with which the foreign options for huge pages take them only if free.
+    """Returns meanings with which the others' options for huge pages take them only if free.
 
     Earlier releases ignored these options, so too few huge pages must not stop the engine.
     """
     name = "use_hugepages"
     own = result.options.get(name)  # It says what happens then, if it is given.
     return {
-        foreign: Same(name, lambda _: own, tunes=True)
-        for foreign, meaning in meanings.items()
+        other: Same(name, lambda _: own, tunes=True)
+        for other, meaning in meanings.items()
         if isinstance(meaning, Same) and meaning.name == name
     }
 
@@ -254,7 +254,7 @@ def _rename(
 
 
 def _keep_meaning_of_memory(
-    result: Translation, foreign: Mapping[str, Any], owners: Mapping[str, type], rank_count: int
+    result: Translation, theirs: Mapping[str, Any], owners: Mapping[str, type], rank_count: int
 ) -> None:
     """Converts in ``result`` the eviction and disk options that vLLM's connectors read otherwise.
 
@@ -263,9 +263,9 @@ def _keep_meaning_of_memory(
     options, size = result.options, "disk_capacity_bytes"
     if options.get("eviction_policy") == "arc":
         del options["eviction_policy"]
-        result.is_foreign = True
+        result.is_translated = True
         _ignore(result, "eviction_policy", 'umbp has no "arc", and uses its own policy')
-    medium = str(foreign.get("kv_offload_backend")).strip().lower()
+    medium = str(theirs.get("kv_offload_backend")).strip().lower()
     if medium == "cpu":
         for name in ("disk_path", size):
             if options.pop(name, None) is not None:
@@ -282,7 +282,7 @@ def _keep_meaning_of_memory(
 
 
 def _keep_defaults(
-    result: Translation, foreign: Mapping[str, Any], owners: Mapping[str, type]
+    result: Translation, theirs: Mapping[str, Any], owners: Mapping[str, type]
 ) -> None:
     """Writes out what the other connector did by default, where umbp's default would break it."""
     options = result.options
@@ -290,7 +290,7 @@ def _keep_defaults(
         del options["key_namespace"]  # For umbp, this word would be a name for the weights.
     if "high_watermark" in result.sources and options["high_watermark"] > _MORI_LOW_WATERMARK:
         options.setdefault("low_watermark", _MORI_LOW_WATERMARK)
-    if "mode" in foreign and options.get("backend") == "distributed":
+    if "mode" in theirs and options.get("backend") == "distributed":
         # That mode always uses RDMA. Without this address, each engine would keep to itself.
         if address := options.get("node_address") or os.environ.get("VLLM_HOST_IP"):
             options["node_address"] = address
