@@ -7,6 +7,7 @@ from typing import Final
 
 import pytest
 
+from umbp.connector.reporting.info import INFO, POOL_INFO
 from umbp.connector.reporting.metric_table import METRICS
 
 pytestmark = pytest.mark.slow
@@ -41,5 +42,8 @@ def test_every_metric_that_is_named_exists() -> None:
         for name in re.findall(r"vllm(?::|\[:_\]|_(?=umbp_))(\w*[a-z])\b", path.read_text())
         if not (name in REMOVED and path.name == "CHANGELOG.md")
     }
-    ours = {name for metric in METRICS for name in (metric.name, *metric.series)}
+    ours = {name for metric in METRICS for name in (metric.name, *metric.series)} | {
+        INFO,
+        POOL_INFO,
+    }
     assert named - {name.removeprefix("vllm:") for name in ours} == VLLM_OWN
