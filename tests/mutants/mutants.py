@@ -3936,7 +3936,10 @@ MUTANTS: Final = (
         "a second question is never a capacity miss",
         "own = prompt_checkpoints(checkpoints, context)",
         "own = prompt_checkpoints(checkpoints, context, with_question=False)",
-        ("tests/cases/test_capacity_misses.py",),
+        (
+            "tests/cases/test_capacity_misses.py"
+            "::test_a_second_question_misses_what_a_pool_without_a_limit_restores",
+        ),
     ),
     Mutant(
         "umbp size knows no checkpoints before questions",

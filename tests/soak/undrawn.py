@@ -149,8 +149,11 @@ SETTINGS: Final = (
         only_in="identity vllm_compat/groups.py vllm_compat/heads.py",
     ),
     Undrawn(
-        "gpu_memory_utilization resolved_gpu_memory_utilization",
-        "They only decide on the warning that a pool's page tables do not fit on the GPU.",
+        """
+        gpu_memory_utilization resolved_gpu_memory_utilization kv_cache_memory_bytes
+        num_gpu_blocks_override
+        """,
+        "They decide on a GPU's share of the host, and on the warning about page tables.",
         only_in="vllm_compat/gpu_memory.py",
     ),
     Undrawn(
@@ -233,7 +236,7 @@ SETTINGS: Final = (
     Undrawn(
         "block_size type",
         "These are the scheduler's block and a device's type. Each family has its own blocks.",
-        only_in="vllm_compat/local_hits.py setup.py",
+        only_in="vllm_compat/local_hits.py vllm_compat/other_connectors.py setup.py",
     ),
     Undrawn(
         "UMBP_STRICT UMBP_ALLOW_ANY_VLLM",

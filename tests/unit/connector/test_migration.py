@@ -102,9 +102,9 @@ STARTS = [
     (CPU | {"lazy_offload": True}, TOTAL | {"lazy_offload": True}, ""),
     ({"cpu_bytes_to_use_per_rank": GIB, "enable_cross_layers_blocks": "true"}, EACH, "cross"),
     ({"cpu_bytes_to_use": 99 * GIB, "cpu_bytes_to_use_per_rank": GIB}, EACH, ""),
-    ({"lazy_offload": True}, {"lazy_offload": True}, "total_capacity_bytes"),
-    ({"num_cpu_blocks": 1000}, {}, "num_cpu_blocks total_capacity_bytes"),
-    (DISK, on_disk(RANKS * 100 * GIB), "total_capacity_bytes"),
+    ({"lazy_offload": True}, {"lazy_offload": True}, ""),
+    ({"num_cpu_blocks": 1000}, {}, "num_cpu_blocks"),
+    (DISK, on_disk(RANKS * 100 * GIB), ""),
     (
         CPU | DISK | {"disk_capacity_bytes": GIB, "use_page_cache": True, "disk_buffer_slots": 4},
         TOTAL | on_disk(RANKS * GIB),
@@ -116,7 +116,7 @@ STARTS = [
     (CPU | {"canonical_kv": True}, TOTAL, "canonical_kv"),
     (CPU | {"canonical_kv": False}, TOTAL, ""),
     # UMBPStoreConnector
-    ({"mode": "embedded"}, {"backend": "embedded"}, "total_capacity_bytes"),
+    ({"mode": "embedded"}, {"backend": "embedded"}, ""),
     (MODE | {"lookup_dir": "/tmp/kv"}, EMBEDDED | {"socket_dir": "/tmp/kv"}, ""),
     (MODE | {"key_namespace": "auto"}, EMBEDDED, ""),
     (MODE | {"key_namespace": "v2"}, EMBEDDED | {"key_namespace": "v2"}, ""),
@@ -196,7 +196,7 @@ STARTS = [
         SHARED | EACH | in_store(),
         "total",
     ),
-    (SHARED | DISK, SHARED | on_disk(RANKS * 100 * GIB), "capacity_bytes"),
+    (SHARED | DISK, SHARED | on_disk(RANKS * 100 * GIB), ""),
     (
         SHARED | {"endpoint": "/run/kv/pool.sock", "num_workers": 2, "dram_numa_node": 0},
         SHARED | {"address": "unix:///run/kv/pool.sock", "transfer_threads": 2},

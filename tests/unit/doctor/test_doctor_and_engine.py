@@ -381,7 +381,10 @@ def test_the_advised_options_keep_the_size_and_end_the_warning(
 
 
 def test_the_shared_backend_of_another_package_is_not_advised(home, capsys, monkeypatch):
-    monkeypatch.setattr(private_pools, "find_backend", lambda _: MemoryBackend)
+    class Theirs(MemoryBackend):
+        pass
+
+    monkeypatch.setattr(private_pools, "find_backend", lambda _: Theirs)
     assert of_the_doctor(write(home, umbp(), TWO), capsys) == {}
 
 

@@ -172,7 +172,7 @@ TABLE: Final[Mapping[str, Meaning]] = {
         {"none": None, "2mb": _HUGE_PAGES, str(2 << 20): _HUGE_PAGES}, _LARGER_PAGES
     ),
     "canonical_kv": _if_true(Tuning("the backend tells vLLM whether its KV is canonical")),
-    "num_cpu_blocks": Tuning("umbp takes the size of its pool in bytes, not in blocks"),
+    "num_cpu_blocks": Tuning("umbp takes the size of its pool from total_capacity_bytes"),
     "disk_buffer_slots": _DISK,
     "use_page_cache": _DISK,
     "enable_cross_layers_blocks": Tuning("umbp takes any layout of KV memory"),
