@@ -109,7 +109,7 @@ def test_no_store_is_advised_for_a_backend_without_one_or_for_one_host(size, bac
 def test_a_configured_store_lies_behind_the_default_pool(size, backend, routings):
     options = {"backend": backend, "store_url": "/kv", "store_capacity_bytes": "1GiB"}
     store = size("--replicas 4", options)["store"]
-    assert (store["pool_bytes"], list(store["routings"])) == (4 << 30, routings)
+    assert (store["pool_bytes"], list(store["routings"])) == (2 * 2000 << 10, routings)
 
 
 def test_a_store_is_compared_with_the_disks_that_it_would_replace(size):

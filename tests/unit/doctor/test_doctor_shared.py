@@ -66,11 +66,13 @@ def processes_with(folder):
 
 def test_the_capacity_counts_once_for_all_engines_and_ranks(host):
     how = {"dp_size": 8, "ranks": 2}
-    assert_found(found("host memory", host, SHARED, **how), "ok", "pools take 4 GiB")
-    large = SHARED | {"capacity_bytes": 40 * GIB}
-    assert_found(found("host memory", host, large, **how), "fail", "option capacity_bytes to at")
+    small, large = (SHARED | {"capacity_bytes": size * GIB} for size in (4, 40))
+    assert_found(found("host memory", host, small, **how), "ok", "pools take 4 GiB")
+    assert_found(
+        found("host memory", host, large, **how), "fail", "capacity_bytes is 40", "at most"
+    )
     host.write("proc/meminfo", f"MemTotal: {64 << 20} kB\nMemAvailable: {3 << 20} kB")
-    assert_found(found("host memory", host, SHARED), "fail", "option capacity_bytes to at")
+    assert_found(found("host memory", host, small), "fail", "capacity_bytes is 4 GiB", "at most")
 
 
 def test_the_memory_of_a_running_server_may_be_that_of_this_model(host, temporary):

@@ -56,7 +56,7 @@ def footprint(options: SharedOptions, site: HostSite) -> Footprint:
     pools = attrs.evolve(
         pools,
         resize=lambda size: attrs.evolve(options, capacity_bytes=size),
-        may_run=bool(running),
+        may_run=not options.address and bool(default_servers()),
         others_bytes=promised_bytes(running),
     )
     if options.capacity_bytes is not None:
