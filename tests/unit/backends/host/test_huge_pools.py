@@ -148,4 +148,4 @@ def test_a_page_that_linux_refuses_after_the_reservation_is_an_error(host, monke
 def test_an_engine_says_that_a_running_server_has_normal_pages(host, caplog):
     host.serve()
     check_backend(SharedPoolBackend, host.options(None, **HUGE), HostSite(rank_count=1))
-    assert "the flag --use-hugepages" in caplog.text
+    assert "`umbp serve shared` --use-hugepages" in caplog.text
