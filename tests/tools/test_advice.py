@@ -23,7 +23,7 @@ QUOTED, NUMBER = "{quoted}", "{number}"
 # These compute their arguments so that others lose nothing, and each has a test of its own.
 ONE_PLACE = {
     r"umbp disk \S+ --remove": "umbp/backends/cache/disk/folder.py",
-    r"\bsysctl |\becho ": "umbp/backends/host/huge_pages.py",
+    r"\bsysctl |\becho ": "umbp/machine/huge_pages.py",
 }
 
 
