@@ -109,7 +109,7 @@ class HoldQueue:
         self._needs: deque[_Need] = deque(maxlen=2 * HELD_MAX)
         self.pool_tokens = math.inf
 
-    def arrive(self, request: Request, tokens: int, priority: int) -> Record:
+    def arrive(self, request: Request, tokens: int, priority: int, now_s: float = 0.0) -> Record:
         """Returns the record of a new request, with its turn by priority and arrival.
 
         A request with at least one hash block of ``tokens`` may cost less urgent ones their holds.
@@ -118,7 +118,7 @@ class HoldQueue:
         order, self._count = (priority, self._count), self._count + 1
         if tokens >= self._unit_tokens:
             self._arrive(priority, _NEW_ROOM * tokens)
-        return Record(request, order, is_urgent)
+        return Record(request, order, is_urgent, arrived_s=now_s)
 
     def add(self, record: Record, tokens: int) -> None:
         """Queues a new or preempted request at its turn."""

@@ -62,8 +62,8 @@ class Retention:
     def queued(self, request: Request, tokens: int, priority: int = 0) -> None:
         """A new or preempted request of ``tokens`` waits. The lowest ``priority`` starts first."""
         if (record := self._records.get(request)) is None:
-            record = self._records[request] = self.refreshes.queue.arrive(request, tokens, priority)
-            record.arrived_s = self._clock()
+            record = self.refreshes.queue.arrive(request, tokens, priority, self._clock())
+            self._records[request] = record
         self.refreshes.enqueue(record, tokens)
 
     def set_aside(self, request: Request) -> None:
