@@ -158,7 +158,8 @@ def test_the_doctor_names_the_size_and_default_watermarks(
     by_hand, address, variables, level, words
 ):
     by_hand(DRAM_CAPACITY=48 * MIB, **variables)
-    works = SimpleNamespace(backend_options=StandaloneOptions(address=str(address)))
+    options = StandaloneOptions(address=str(address))
+    works = SimpleNamespace(backend=StandaloneBackend, backend_options=options)
     finding = network.server(None, SimpleNamespace(works=works))
     assert finding.level.value == level
     assert "with a pool of 48 MiB" in finding.what
