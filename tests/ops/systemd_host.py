@@ -44,10 +44,10 @@ def shipped_unit(kind):
 
 
 def with_disk(unit):
-    """Does what the unit's comments say."""
+    """Does what the unit's comments say for a disk. Only a bucket needs the file of variables."""
     flags = "--disk-path /nvme/umbp --disk-capacity-bytes 64MiB"
     unit = unit.replace("--capacity-bytes 64MiB", f"--capacity-bytes 64MiB {flags}")
-    return re.sub(r"^#(?=\w+=)", "", unit, flags=re.M)
+    return re.sub(r"^#(?!EnvironmentFile)(?=\w+=)", "", unit, flags=re.M)
 
 
 class Host:

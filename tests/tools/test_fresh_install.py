@@ -100,7 +100,7 @@ def test_commands_work_or_say_what_is_missing(run: Run, tmp_path: Path) -> None:
     for arguments, status, expected in (
         (["options", "memory"], 0, "total_capacity_bytes = null"),
         (["backends"], 0, "PyTorch is not installed"),
-        (["explain", manifest, manifest], 0, "the engines share KV"),
+        (["explain", manifest, manifest], 0, "the engines can share KV"),
         (["trace", str(trace)], 0, "the replay is equal"),
         (["demo"], 2, "pip install vllm"),
         (["serve", "master", "--address", "127.0.0.1:15557"], 1, "MORI is not installed"),
