@@ -123,6 +123,7 @@ def test_memory_that_is_taken_already_does_not_count_again(start, monkeypatch, c
     start(pool(32, use_hugepages=True))
     running = [PoolSettings(capacity_bytes=32 * GIB)]
     monkeypatch.setattr("umbp.backends.sharing.checks.running_servers", lambda _: running)
+    monkeypatch.setattr("umbp.backends.sharing.checks.default_servers", lambda: ["its address"])
     start(pool(32, **SHARED))
     assert caplog.text.count(NO_ROOM) == len(caplog.records) == 2
 

@@ -25,6 +25,9 @@ logger = logging.getLogger(__name__)
 RESET_S: Final = 5.0
 """How long a program's reset waits for the store and for other hosts."""
 
+_LAST_POLL_S: Final = 0.3
+"""The time left for a reset's last poll, so that a failure names the engine and not the store."""
+
 _RENEW_S: Final = 60.0
 _CLOSE_S: Final = 1.0
 _SILENT: Final = "the store has not answered"
@@ -73,7 +76,7 @@ class EpochPoller:
                 self._follow()
                 reset = self._reset
             if reset is not None:
-                reset.await_engines(give_up_s, self._path)
+                reset.await_engines(give_up_s - _LAST_POLL_S, self._path)
             if self._reset is reset:
                 self._reset = None
 

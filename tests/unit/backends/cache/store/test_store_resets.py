@@ -84,6 +84,15 @@ def test_a_reset_names_a_host_that_is_cut_off_and_reaches_it_later(fleet, impati
     until(lambda: b.epoch.current() == a.epoch.current() != before)
 
 
+def test_a_reset_begins_no_poll_that_its_limit_might_cut_off(fleet, monkeypatch):
+    a, b = fleet.host(), fleet.host()
+    monkeypatch.setattr(epoch_poller, "_LAST_POLL_S", epoch_poller.RESET_S)
+    monkeypatch.setattr(epochs, "living_records", polls := mock.Mock(wraps=epochs.living_records))
+    with b.gate.hanging(), pytest.raises(BackendError, match="did not confirm"):
+        a.epoch.advance()
+    assert polls.call_count == 1
+
+
 def test_a_reset_while_the_store_is_down_fails_and_is_made_up_for(fleet, impatient):
     a, b = fleet.host(), fleet.host()
     before, a.gate.errors["all"] = a.epoch.current(), OSError(errno.EIO, "no route")
