@@ -278,7 +278,7 @@ class MemoryBackend(Backend):
         if options.store_url and site.has_workers:
             StoreUrl.parse(options.store_url).check()
         disk.require_plausible(options.disk_capacity_bytes, site.rank_count)
-        options.share_bytes(site.rank_count)
+        options.share_bytes(site.rank_count)  # Refuses a pool that is too small.
         if options.disk_path and site.has_workers:
             for flaw in check_volume(options.disk_path).flaws:
                 logger.warning("%s", flaw)

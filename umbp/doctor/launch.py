@@ -13,7 +13,7 @@ from umbp.doctor.config_file import TRANSFER_FLAG
 from umbp.doctor.engine import engine_config
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EXTRA, SEVERAL, EnginePlan, connectors_in
-from umbp.doctor.pools import machine_of
+from umbp.doctor.pools import has_rocm, machine_of
 from umbp.doctor.probe import SCHEDULER
 from umbp.errors import UmbpError
 from umbp.machine.finding import Finding, fail, skip, warn
@@ -53,7 +53,7 @@ def _launch(host: Host, plan: EnginePlan) -> Launch:
         environment=host.environment,
         # Only vLLM's YAML file shows that a flag is missing.
         is_server=any(name.partition(".")[0] == TRANSFER_FLAG for name in flags),
-        is_rocm=bool(host.probe("torch").values.get("hip")),
+        is_rocm=has_rocm(host),
         offloading_gib=None if size is None else _number(size),
         offloading_backend=str(flags.get("kv-offloading-backend")),
         # umbp's options alone do not show whether LMCache runs beside it.

@@ -168,7 +168,7 @@ def read_deployment(
     plan: EnginePlan, kv: PoolSizes, gpu_tokens: int, count: EngineCount
 ) -> Deployment:
     pools = plan.footprint
-    pool_option(plan, "capacity_bytes")
+    pool_option(plan, "capacity_bytes")  # Refuses a size that is too large to replay.
     pool_bytes = pools.engine_bytes
     if pools.needs_size and (plan.option("disk_path") or plan.option("store_url")):
         # The tier needs a pool above it. This is what an engine takes if its host has the room.

@@ -87,9 +87,8 @@ class _Stored:
 
 def refuse_server_url(given: str, name: str) -> None:
     """Raises ``ConfigError`` for the URL of a server, which would pass for an empty folder."""
-    if re.match(r"(?i)(?!(unix|file|s3):)\w+://|[^/]+:\d+(/|$)", given) and not os.path.exists(
-        given
-    ):
+    is_like_url = re.match(r"(?i)(?!(unix|file|s3):)\w+://|[^/]+:\d+(/|$)", given)
+    if is_like_url and not os.path.exists(given):
         raise ConfigError(
             f"{name} looks like the URL of a server, which this command cannot reach; run it on "
             "the engine's host, and name the value of an option, such as disk_path or store_url"

@@ -84,7 +84,7 @@ class MoriBackend(Backend):
         if site.has_workers and importlib.util.find_spec("mori") is None:
             cls.check_available()
         if isinstance(options, PoolOptions):
-            options.share_bytes(site.rank_count)
+            options.share_bytes(site.rank_count)  # Refuses a pool that is too small.
 
     @classmethod
     def footprint(cls, options: Any, site: HostSite) -> Footprint:

@@ -31,11 +31,11 @@ _SLACK_UNITS, SLACK_TOKENS_MAX = 4, 64
 alignment, and in tokens. Such checkpoints cost little, because their windows overlap."""
 
 _PROMPT_TO_NEW: Final = 4
-"""A prompt may be a document with a question if at least one in so many of its tokens is new.
-That leaves out most turns of agents, which the next turn only continues."""
+"""A prompt counts as a document with a question only if a quarter of it is new. Most turns of
+agents add less. Their next turn only continues them."""
 
 _NEW_TO_QUESTION: Final = 16
-"""A question may have a token for so many new ones. The next one recomputes about that share.
+"""A question may take a sixteenth of the new tokens. The next one recomputes about that share.
 A larger share would take too much room: Gemma 3's windows are five times its full attention."""
 
 

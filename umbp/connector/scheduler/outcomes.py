@@ -96,7 +96,7 @@ class Outcomes:
     def received(self, output: Step) -> None:
         """Ends a step whose result vLLM has. Earlier steps without a result count as dropped.
 
-        Then it gives up the unsent stores and empties vLLM's prefix cache.
+        If there are such steps, it gives up the unsent stores and empties vLLM's prefix cache.
         """
         if (number := self.number_of(output)) is None:
             return
