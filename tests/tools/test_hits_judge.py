@@ -151,18 +151,30 @@ def test_a_wait_below_a_second_counts_in_steps(setups, steps, is_behind):
     assert Gap.of(setups[0], "none", ours, alone).is_behind == is_behind
 
 
-@pytest.mark.parametrize(("later_turns", "is_lost"), [(100, False), (80, True), (None, True)])
-def test_a_draw_is_lost_only_if_three_more_seeds_confirm_it(later_turns, is_lost):
+@pytest.mark.parametrize(
+    ("next_turns", "last_turns", "repeat_count", "is_lost"),
+    [
+        (100, 50, 3, False),
+        (80, 100, 11, False),
+        (80, 80, 11, True),
+        (50, 90, 11, True),
+        (None, 100, 3, True),
+    ],
+)
+def test_a_draw_is_lost_only_if_more_seeds_confirm_it(
+    next_turns, last_turns, repeat_count, is_lost
+):
     def turns(version, seed, name):
         if name == "umbp" and not version:
-            return later_turns if seed else 50
+            return last_turns if seed > 3 else next_turns if seed else 50
         return 100 if version else {"simple": 55, "offloading": None}[name]
 
     workers = Played(turns)
     finding = Judge("umbp", ["simple", "offloading", "umbp@1234"], {}).judge(workers, 0)
     assert finding.is_lost == is_lost
     repeats = [one for one in workers.runs if one[1]]
-    assert repeats == [(version, seed, "umbp") for seed in (1, 2, 3) for version in ("", "1234")]
+    seeds = range(1, 1 + repeat_count)
+    assert repeats == [(version, seed, "umbp") for seed in seeds for version in ("", "1234")]
 
 
 def test_runs_in_the_file_are_not_repeated_unless_the_draw_has_changed(tmp_path):

@@ -24,8 +24,11 @@ from benchmarks.hits.judge.verdict import OURS, OURS_WITH_DISK, Figures, Gap, Ke
 from benchmarks.hits.judge.versions import TREE, Workers, commit_of, last_release
 from umbp.errors import ConfigError
 
-_REPEATS: Final = 1, 2, 3
-"""The seeds of a draw in which umbp is behind with the seed 0."""
+_REPEATS: Final = range(1, 4), range(4, 12)
+"""The further seeds of a draw. Each batch runs only if umbp is behind without it.
+
+A class may have only a dozen turns in a run, so three seeds can be a quarter off by chance.
+"""
 _NO_RELEASE: Final = "none"
 
 
@@ -37,6 +40,7 @@ class Finding:
     outcomes: dict[str, Outcome]
     gaps: list[Gap]
     repeated: list[Gap]
+    repeat_count: int
     error: str
 
     @property
@@ -51,7 +55,7 @@ class Finding:
             *[f"  {self.setup.disk}"] * has_disk,
             *verdict.rows(self.outcomes),
         ]
-        lines += (f"  with {len(_REPEATS)} more seeds, {one}" for one in self.repeated)
+        lines += (f"  with {self.repeat_count} more seeds, {one}" for one in self.repeated)
         return "\n".join(lines)
 
 
@@ -73,9 +77,14 @@ class Judge:
         first = self._run(workers, setup, 0, [self.ours, *self.rivals])
         gaps = self._gaps(setup, [first])
         ahead = [one.rival for one in gaps if one.is_behind]
-        more = [self._run(workers, setup, seed, [self.ours, *ahead]) for seed in _REPEATS if ahead]
+        more: list[dict[str, Outcome]] = []
+        repeated: list[Gap] = []
+        for seeds in _REPEATS:
+            if any(one.is_behind for one in (repeated if more else gaps)):
+                more += (self._run(workers, setup, seed, [self.ours, *ahead]) for seed in seeds)
+                repeated = self._gaps(setup, more)
         error = max(one[self.ours].error for one in (first, *more))
-        return Finding(setup, first, gaps, self._gaps(setup, more) if more else [], error)
+        return Finding(setup, first, gaps, repeated, len(more), error)
 
     def _gaps(self, setup: Setup, seeds: Sequence[dict[str, Outcome]]) -> list[Gap]:
         gaps = []
