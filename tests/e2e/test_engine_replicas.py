@@ -80,7 +80,9 @@ def test_a_router_learns_the_pool_s_size_and_an_operator_the_namespace(engines):
     engine = engines.start(attrs.evolve(EngineSettings(), arguments=SMALL))
     text = engine.run(metrics)
     assert re.search(r'^vllm:kv_offload_config_info\{cpu_kv_cache_size_tokens="32768",', text, re.M)
-    assert re.search(r'^vllm:umbp_engine_info\{.*namespace="[0-9a-f]{12}",ranks="1"', text, re.M)
+    assert re.search(
+        r'^vllm:umbp_engine_info\{.*engines="1",.*namespace="[0-9a-f]{12}",ranks="1"', text, re.M
+    )
 
 
 @pytest.mark.xslow

@@ -68,7 +68,8 @@ def _is_of_workers(name: str) -> bool:
 @pytest.fixture
 def metrics() -> Iterator[UMBPPromMetrics]:
     unregister_vllm_metrics()
-    config = types.SimpleNamespace(kv_transfer_config=None)
+    parallel = types.SimpleNamespace(data_parallel_size=1)
+    config = types.SimpleNamespace(kv_transfer_config=None, parallel_config=parallel)
     types_ = {Counter: Counter, Gauge: Gauge, Histogram: Histogram}
     yield UMBPPromMetrics(config, types_, ["model_name", "engine"], LABELS)
     unregister_vllm_metrics()

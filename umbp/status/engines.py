@@ -12,7 +12,7 @@ from prometheus_client.samples import Sample
 
 from umbp.connector.reporting.faults import Fault, Series
 from umbp.connector.reporting.figures import percent, tokens_by_source
-from umbp.connector.reporting.info import INFO, EngineInfo
+from umbp.connector.reporting.info import ENGINE_COUNT, INFO, EngineInfo
 from umbp.connector.reporting.metric_table import (
     ALONE,
     DISK_TOKENS,
@@ -97,10 +97,15 @@ def read_engines(page: Page) -> list[Engine] | Unread:
     try:
         samples = list(_samples(page.text))
         living = _living(samples)
+        # A restart may have fewer engines. `_living` lists the last start first.
+        counts = {
+            worker: int(infos[0].labels.get(ENGINE_COUNT, 0))
+            for (_, worker), infos in reversed(living.items())
+        }
         for sample in samples:
-            if _has_ended(sample, living):
-                continue
             model, number, worker = key = tuple(sample.labels.get(x, "") for x in _ENGINE_LABELS)
+            if _has_ended(sample, living) or (counts.get(worker) and int(number) >= counts[worker]):
+                continue
             if key not in engines:
                 name = f"{page.url} engine {number} {worker[:8]}".rstrip()
                 engines[key] = Engine(name, model, page.time_s)

@@ -52,7 +52,10 @@ def config(**fields: Any) -> Any:
         "kv_role": "kv_both",
         **fields,
     }
-    return types.SimpleNamespace(kv_transfer_config=KVTransferConfig(**settings))
+    return types.SimpleNamespace(
+        kv_transfer_config=KVTransferConfig(**settings),
+        parallel_config=types.SimpleNamespace(data_parallel_size=2),
+    )
 
 
 def multi(*connectors: dict[str, Any]) -> Any:
@@ -92,6 +95,16 @@ def series() -> dict[str, float]:
             assert name not in found, "the same series twice"
             found[name] = float(value)
     return {name: value for name, value in found.items() if value}
+
+
+@pytest.mark.parametrize(("size", "count"), [(1, 2), (4, 4)])
+def test_the_server_says_how_many_engines_there_are(size, count):
+    given = config()
+    given.parallel_config.data_parallel_size = size
+    info = {"labels": ["0.18.0", "aaaa", "1", "none"], "start_s": 100, "pool_tokens": 0}
+    stats = report("memory", "s", source="host", counters={}, gauges={}, seconds={}, info=info)
+    prom(given).observe(stats.to_dict(), 0)
+    assert [f'engines="{count}"' in name for name in series()] == [True]
 
 
 def test_a_report_becomes_text() -> None:

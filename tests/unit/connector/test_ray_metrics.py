@@ -13,7 +13,8 @@ from umbp.connector.reporting import prom, ray_metrics
 from umbp.connector.reporting.stats import report
 
 CONFIG = types.SimpleNamespace(
-    kv_transfer_config=types.SimpleNamespace(kv_connector_extra_config={})
+    kv_transfer_config=types.SimpleNamespace(kv_connector_extra_config={}),
+    parallel_config=types.SimpleNamespace(data_parallel_size=1),
 )
 STALLS = ("vllm:umbp_stalls_total", "m", "0", "memory", "deadline")
 PINNED = ("vllm:umbp_pinned_blocks", "m", "0", "memory")

@@ -20,7 +20,7 @@ from umbp.check.reaching import root_url
 from umbp.cli import status as command
 from umbp.cli.main import main
 from umbp.connector.reporting.faults import LATELY_S, Fault
-from umbp.connector.reporting.info import INFO, EngineInfo
+from umbp.connector.reporting.info import ENGINE_COUNT, INFO, EngineInfo
 from umbp.connector.reporting.metric_table import METRICS, prefilled
 from umbp.connector.reporting.recent import RecentTraffic
 from umbp.connector.reporting.size_verdict import SizeVerdict
@@ -181,10 +181,10 @@ def test_a_fault_of_many_engines_is_said_once(serve, status):
     assert "and 61 more" in found["screen"]
 
 
-def info(start_s=100, *, backend="memory", model="m", **labels):
-    labels = EngineInfo("0.18.0", "aaaa", "1", "none")._replace(**labels)._asdict()
+def info(start_s=100, *, backend="memory", model="m", engine=0, **labels):
+    labels = EngineInfo("0.18.0", "aaaa", "1", "none")._asdict() | {ENGINE_COUNT: 1} | labels
     text = "".join(f',{name}="{one}"' for name, one in labels.items())
-    return f'{INFO}{{model_name="{model}",engine="0",backend="{backend}"{text}}} {start_s}\n'
+    return f'{INFO}{{model_name="{model}",engine="{engine}",backend="{backend}"{text}}} {start_s}\n'
 
 
 USUAL = traffic(0, 1000) | POOL | IN_USE
@@ -245,8 +245,10 @@ def test_an_engine_that_does_not_use_its_pool_denies_no_reuse(serve, status, nam
         page(POOL, rank=1).replace("umbp_size", "x") + info(99, ranks="2"),
         page({"disk_capacity_bytes": 9, "disk_is_off": 1}) + info(99, lower_tier="disk"),
         page(POOL, backend="embedded"),
+        page(POOL, engine=1) + info(99, engine=1, engines=2),
+        page(POOL, engine=1),
     ],
-    ids=["backend", "model", "rank", "disk", "earlier release"],
+    ids=["backend", "model", "rank", "disk", "earlier release", "engine", "earlier engine"],
 )
 def test_the_gauges_of_an_earlier_start_do_not_count(serve, status, ended):
     found = status(*serve(page(USUAL) + info() + ended))
@@ -256,6 +258,11 @@ def test_the_gauges_of_an_earlier_start_do_not_count(serve, status, ended):
         None,
         [],
     )
+
+
+def test_engines_that_start_one_after_another_all_count(serve, status):
+    both = (page(POOL, engine=at) + info(100 - at, engine=at, engines=2) for at in range(2))
+    assert len(status(*serve("".join(both)))["engines"]) == 2
 
 
 def test_both_connectors_of_one_engine_count(serve, status):

@@ -5,6 +5,8 @@ from typing import Final, NamedTuple
 
 INFO: Final = "vllm:umbp_engine_info"
 INFO_HELP: Final = "What the engine runs. The value is when it has started, in seconds since 1970."
+ENGINE_COUNT: Final = "engines"
+"""The label of ``INFO`` that the API server adds: every engine's number is below it."""
 
 POOL_INFO: Final = "vllm:kv_offload_config_info"
 POOL_TOKENS: Final = "cpu_kv_cache_size_tokens"
@@ -12,7 +14,7 @@ POOL_TOKENS: Final = "cpu_kv_cache_size_tokens"
 
 
 class EngineInfo(NamedTuple):
-    """The labels of ``INFO``. All are empty for a release that lacks it.
+    """The labels of ``INFO`` that an engine reports. All are empty for a release that lacks it.
 
     Attributes:
         namespace: Its first twelve digits, as in the startup log line.

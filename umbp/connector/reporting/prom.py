@@ -12,7 +12,14 @@ from typing import Any
 from prometheus_client import Counter, Gauge, Histogram
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics
 
-from umbp.connector.reporting.info import INFO, INFO_HELP, POOL_INFO, POOL_TOKENS, EngineInfo
+from umbp.connector.reporting.info import (
+    ENGINE_COUNT,
+    INFO,
+    INFO_HELP,
+    POOL_INFO,
+    POOL_TOKENS,
+    EngineInfo,
+)
 from umbp.connector.reporting.metric_table import (
     BUCKETS_S,
     DISK_TOKENS,
@@ -36,7 +43,8 @@ class _Registered:
             for metric in METRICS
         }
         self._classes, self._labels = classes, labels
-        self._metrics[INFO] = self._gauge(INFO, INFO_HELP, "backend", *EngineInfo._fields)
+        own = "backend", *EngineInfo._fields, ENGINE_COUNT
+        self._metrics[INFO] = self._gauge(INFO, INFO_HELP, *own)
         if classes[Gauge] is not Gauge:  # vLLM has other classes only for Ray.
             self._metrics = keep_series(self._metrics)
         # Counters and histograms by engine and backend, then by reported value.
@@ -59,8 +67,11 @@ class _Registered:
             return self._gauge(POOL_INFO, "The size of umbp's pool, for routers.", POOL_TOKENS)
         return None
 
-    def _set_info(self, info: Mapping[str, Any], labels: list[Any], backend: str) -> None:
-        self._metrics[INFO].labels(*labels, backend, *info["labels"]).set(info["start_s"])
+    def _set_info(
+        self, info: Mapping[str, Any], labels: list[Any], backend: str, engine_count: int
+    ) -> None:
+        own = backend, *info["labels"], str(engine_count)
+        self._metrics[INFO].labels(*labels, *own).set(info["start_s"])
         if info["pool_tokens"] and self._classes[Gauge] is Gauge and self._pool_info is not None:
             self._pool_info.labels(*labels, str(info["pool_tokens"])).set(1)
 
@@ -73,7 +84,9 @@ class _Registered:
         if has_disk:
             self._metrics[f"{PREFIX}restored_tokens_total"].labels(*labels, "disk")
 
-    def observe(self, data: Mapping[str, Any], engine: int, labels: list[Any]) -> None:
+    def observe(
+        self, data: Mapping[str, Any], engine: int, labels: list[Any], engine_count: int
+    ) -> None:
         """Updates the metrics from one report of an engine. ``data`` is ``UMBPStats.data``."""
         for backend, one in data.items():
             source = (engine, backend)
@@ -95,7 +108,7 @@ class _Registered:
             self._set_gauges(source, one["gauges"], [*labels, backend])
             for side in one["gauges"].values():
                 if "info" in side:
-                    self._set_info(side["info"], labels, backend)
+                    self._set_info(side["info"], labels, backend, engine_count)
 
     def _make_series(self, labels: list[Any], source: str) -> dict[str, Any]:
         return {
@@ -178,6 +191,9 @@ class UMBPPromMetrics(KVConnectorPromMetrics):
     ) -> None:
         super().__init__(vllm_config, metric_types, labelnames, per_engine_labelvalues)
         self._registered = _register_all(metric_types, labelnames)
+        # Behind an external balancer, a server has only some of the engines.
+        size = vllm_config.parallel_config.data_parallel_size
+        self._engine_count = max([size, *(number + 1 for number in per_engine_labelvalues)])
         if (transfer := vllm_config.kv_transfer_config) is not None:
             # The engine says what is wrong with the options. A subclass may find other backends.
             with contextlib.suppress(UmbpError):
@@ -191,4 +207,4 @@ class UMBPPromMetrics(KVConnectorPromMetrics):
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
         labels = self.per_engine_labelvalues[engine_idx]
-        self._registered.observe(transfer_stats_data, engine_idx, labels)
+        self._registered.observe(transfer_stats_data, engine_idx, labels, self._engine_count)
