@@ -3413,6 +3413,12 @@ MUTANTS: Final = (
         ("tests/unit/retention/test_queueing.py",),
     ),
     Mutant(
+        "a useless disk makes a pool exclusive sooner",
+        "NEARLY * max(self._pool_size, disk_size)",
+        "NEARLY * disk_size",
+        ("tests/unit/retention/test_queueing.py",),
+    ),
+    Mutant(
         "a miss weighs no more under a queue",
         "weight * reuse.size * is_near",
         "reuse.size * is_near",

@@ -14,9 +14,9 @@ GPU, POOL, PROMPT = 100, 400, 10
 class Engine:
     """Runs the turns of agents one by one. Each prompt has ``PROMPT`` blocks of one token."""
 
-    def __init__(self):
+    def __init__(self, capacity=POOL):
         self.now_s, self.gpu = 0.0, ReplayedCache(1, GPU, GPU, PROMPT)
-        pool = PoolBlocks(POOL, POOL)
+        pool = PoolBlocks(capacity, POOL)
         self.retention = Retention(DenseRules(1), self.gpu, pool, 1.0, lambda: self.now_s)
 
     def is_exclusive_after(self, agents, rounds, wait_s, load_s=0.0, aside_s=0.0):
@@ -54,6 +54,16 @@ def test_a_queue_makes_only_a_tight_pool_exclusive(agents, wait_s, load_s, expec
     assert Engine().is_exclusive_after(agents, 2, wait_s, load_s) == expected
 
 
+@pytest.mark.parametrize("is_slow", [True, False], ids=["slow", "failing"])
+@pytest.mark.parametrize("agents", range(29, 38, 2))
+def test_a_useless_disk_leaves_the_mode_as_it_is_without_one(agents, is_slow):
+    engine = Engine(capacity=20 * POOL)
+    engine.retention.policy.is_disk_slow = is_slow
+    engine.retention.policy.note_disk(0, 20 * is_slow)
+    expected = Engine().is_exclusive_after(agents, 2, wait_s=5)
+    assert engine.is_exclusive_after(agents, 2, wait_s=5) == expected
+
+
 def test_the_time_that_a_request_gives_way_is_a_wait():
     assert Engine().is_exclusive_after(35, 2, wait_s=0, aside_s=5)
 
@@ -76,6 +86,11 @@ def judged(distances, *, queued_every=1, disk_size=0, judge=None):
 def test_a_few_misses_suffice_only_if_most_requests_wait(queued_every, expected):
     distances = ([200] * 24 + [450]) * 8
     assert judged(distances, queued_every=queued_every).is_exclusive == expected
+
+
+@pytest.mark.parametrize(("distance", "expected"), [(3950, True), (3850, False)])
+def test_a_large_pool_is_tight_only_within_the_gpus_size_of_its_end(distance, expected):
+    assert judged([distance] * 50, judge=SizeJudge(GPU, 4000)).is_exclusive == expected
 
 
 def test_a_rare_long_pause_does_not_start_the_mode_under_a_queue():

@@ -56,8 +56,8 @@ class SizeJudge:
 
     A reuse beyond the GPU is *in time* if its distance fits the pool, and otherwise *late*. It is a
     *near miss* if it is late by at most twice ``gpu_size``, and no disk covers it. While requests
-    queue, so is one that is in time by less than ``gpu_size``. ``ReuseModel`` explains the
-    arguments.
+    queue, so is one that nearly fills the pool, and is in time by less than ``gpu_size``.
+    ``ReuseModel`` explains the arguments.
 
     Attributes:
         is_ample: Whether few prompts come back so late that even an exclusive pool would miss them.
@@ -151,7 +151,8 @@ class SizeJudge:
         # A queue means a GPU full of running requests. Their copies take room in the pool, which
         # the stack does not show until they end.
         margin, weight = (self._gpu_size, _QUEUE_WEIGHT) if self._queued_share > 0.5 else (0, 1)
-        is_near = -margin < beyond <= 2 * self._gpu_size and reuse.distance > NEARLY * disk_size
+        is_covered = reuse.distance <= NEARLY * max(self._pool_size, disk_size)
+        is_near = -margin < beyond <= 2 * self._gpu_size and not is_covered
         self._just_late += weight * reuse.size * is_near
         if beyond <= 0:
             self._in_time += reuse.size
