@@ -97,15 +97,11 @@ def read_engines(page: Page) -> list[Engine] | Unread:
     try:
         samples = list(_samples(page.text))
         living = _living(samples)
-        # A restart may have fewer engines. `_living` lists the last start first.
-        counts = {
-            worker: int(infos[0].labels.get(ENGINE_COUNT, 0))
-            for (_, worker), infos in reversed(living.items())
-        }
+        counts = _engine_counts(infos[0] for infos in living.values())
         for sample in samples:
-            model, number, worker = key = tuple(sample.labels.get(x, "") for x in _ENGINE_LABELS)
-            if _has_ended(sample, living) or (counts.get(worker) and int(number) >= counts[worker]):
+            if _has_ended(sample, living, counts):
                 continue
+            model, number, worker = key = tuple(sample.labels.get(x, "") for x in _ENGINE_LABELS)
             if key not in engines:
                 name = f"{page.url} engine {number} {worker[:8]}".rstrip()
                 engines[key] = Engine(name, model, page.time_s)
@@ -145,9 +141,20 @@ def _living(samples: Iterable[Sample]) -> dict[tuple[str, ...], list[Sample]]:
     return living
 
 
-def _has_ended(sample: Sample, living: Mapping[tuple[str, ...], list[Sample]]) -> bool:
+def _engine_counts(infos: Iterable[Sample]) -> dict[str, int]:
+    """Returns how many engines each worker's last start has, or 0 if it does not say."""
+    by_start = sorted(infos, key=lambda one: one.value)
+    return {_place(one)[1]: int(one.labels.get(ENGINE_COUNT, 0)) for one in by_start}
+
+
+def _has_ended(
+    sample: Sample, living: Mapping[tuple[str, ...], list[Sample]], counts: Mapping[str, int]
+) -> bool:
     """Returns whether a series is left from an earlier start, as with PROMETHEUS_MULTIPROC_DIR."""
     labels, metric = sample.labels, _METRICS.get(_name(sample))
+    number, worker = _place(sample)
+    if counts.get(worker) and int(number) >= counts[worker]:
+        return True
     if not (infos := living.get(_place(sample))):
         return False
     if _name(sample) == _INFO:
