@@ -74,7 +74,9 @@ def test_the_default_options_leave_no_panel_empty(tmp_path):
         assert hit_rate == pytest.approx(restored / (3 * PROMPT_TOKENS - on_gpu), abs=0.005)
         assert prometheus.panel(STAY) == {"on average": "Hardly any evictions"}
         eventually(lambda: prometheus.panel("Capacity misses"), LARGE_ENOUGH)
-        assert 0 < prometheus.panel("Pool in use")["pool"] < 0.01
+        pool = status(server)["pool"]
+        assert 0 < (share := pool["used_bytes"] / pool["capacity_bytes"]) < 0.5
+        eventually(lambda: prometheus.panel("Pool in use")["pool"], pytest.approx(share))
         assert prometheus.panel("State") == HEALTHY | {"disk": "No disk"}
         assert not any(prometheus.panel("Failures").values())
         assert not prometheus.alerts()

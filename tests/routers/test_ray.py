@@ -139,7 +139,8 @@ def test_every_panel_shows_both_replicas_or_their_sum(fleet, prometheus):
         ask(fleet, [*range(8), next(new_seeds)])
         return prometheus.empty_panels(FIRST_SCREEN + FOLDED), len(prometheus.panel("Hit rate"))
 
-    eventually(missing, (["Announced blocks"], 2))  # KV events are off.
+    # The pool holds all prompts, so nothing reads the disk. KV events are off.
+    eventually(missing, (["Read rate", "Announced blocks"], 2))
     assert prometheus.panel("State") == HEALTHY
     assert not prometheus.alerts()
     for variable in DASHBOARD["templating"]["list"][1:]:

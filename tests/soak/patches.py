@@ -97,6 +97,11 @@ PROBES: Final = {
     "keep later requests behind one that waits": Probe(
         scheduler, "_no_room", lambda blocks, *_: blocks is None
     ),
+    "count requests that it has passed over as waiting for capacity": Probe(
+        VllmScheduler,
+        "count_for_capacity",
+        changes=lambda ours, _: len(ours._scheduler.deferred_waiting),
+    ),
     "let a request whose load has failed wait, or load from umbp": Probe(
         VllmScheduler, "_hide_failure", changes=lambda ours, _: len(ours._hidden_failures)
     ),

@@ -66,11 +66,13 @@ def test_a_soak_that_often_blames_vllm_fails(soak, monkeypatch, count, expected)
     assert ("hang, and blame vLLM (3 in all" in output) == expected
 
 
-def test_failures_are_grouped_and_the_test_of_each_kind_fails_alike(soak):
+def test_failures_are_grouped_and_the_test_of_each_kind_fails_alike(soak, monkeypatch):
     def fussy(scenario):
         if any(action.kind is ActionKind.ADD for action in scenario.actions):
             raise (KeyError if scenario.options.lookup_async else IndexError)(scenario.seed)
 
+    # The soak's other kinds of scenario need not have that action.
+    monkeypatch.setattr(worker, "scenario_of", lambda seed, _: draw(seed, is_quick=True))
     status, output = soak(fussy, "--count=6", "--shrink-s=20")
     assert status == 1
     assert output.endswith("6 failed, in 2 ways\n")
