@@ -210,9 +210,16 @@ def test_bad_input_gets_one_line(tmp_path, capsys, options, message):
 
 
 @needs_newest
-@pytest.mark.slow
 @pytest.mark.shared
-def test_umbp_loses_none_of_some_draws_that_0_13_has_lost(tmp_path):
+@pytest.mark.parametrize(
+    "draw",
+    [
+        # It has few urgent turns, and so needs all seeds.
+        pytest.param(85, marks=[pytest.mark.xslow, pytest.mark.timeout(1800)]),
+        pytest.param(125, marks=pytest.mark.slow),
+    ],
+)
+def test_umbp_loses_none_of_some_draws_that_0_13_has_lost(tmp_path, draw):
     backlog, window = draw_setup(85), draw_setup(125)
     assert backlog.urgent_count < len(backlog.classes)
     assert {"cache_aware_admission_window", "max_num_inflight_kv_loads"} <= set(window.flags)
@@ -221,11 +228,11 @@ def test_umbp_loses_none_of_some_draws_that_0_13_has_lost(tmp_path):
     except ConfigError:
         release = "none"
     path = tmp_path / "runs.jsonl"
-    options = f"--draws 85 125 --jobs 1 --release {release} --json {path}"
+    options = f"--draws {draw} --jobs 1 --release {release} --json {path}"
     command = [sys.executable, "-m", "benchmarks.hits.judge", *options.split()]
     subprocess.run(command, cwd=ROOT, check=True)
     runs = [one for key, one in verdict.read(path).items() if not key.seed]
-    assert [one.error for one in runs] == [""] * 2 * (4 + (release != "none"))
+    assert [one.error for one in runs] == [""] * (4 + (release != "none"))
 
 
 @needs_newest
