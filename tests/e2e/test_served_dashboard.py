@@ -75,7 +75,8 @@ def test_the_default_options_leave_no_panel_empty(tmp_path):
         assert prometheus.panel(STAY) == {"on average": "Hardly any evictions"}
         eventually(lambda: prometheus.panel("Capacity misses"), LARGE_ENOUGH)
         pool = status(server)["pool"]
-        assert 0 < (share := pool["used_bytes"] / pool["capacity_bytes"]) < 0.5
+        share = pool["used_bytes"] / pool["capacity_bytes"]
+        assert 0 < share < 0.5
         eventually(lambda: prometheus.panel("Pool in use")["pool"], pytest.approx(share))
         assert prometheus.panel("State") == HEALTHY | {"disk": "No disk"}
         assert not any(prometheus.panel("Failures").values())
