@@ -149,7 +149,8 @@ def _sick(first: Sick, second: Sick) -> Callable[[Any], AbstractContextManager[N
 
 STORE_FAULTS: Final = (
     Fault("none", nullcontext, changes="bytes_read_from_disk"),
-    Fault("packs are damaged", fault_stores.damaged, changes="objects_damaged"),
+    # Only by chance does a load meet a damaged block before the small store has evicted it.
+    Fault("packs are damaged", fault_stores.damaged, changes="objects_damaged", at_least_s=24.0),
     Fault("packs are torn", _sick(Sick.TEARS, Sick.TEARS), changes="objects_damaged"),
     Fault("packs are deleted", fault_stores.deleted),
     *(
