@@ -39,6 +39,13 @@ def has_shares(prometheus, prompt_count, **tokens):
     eventually(lambda: prometheus.panel("Prompt tokens by source"), expected)
 
 
+def shown_pool_share(prometheus, found):
+    """Returns the share of the pool in use, once the panel agrees with this status."""
+    share = found["pool"]["used_bytes"] / found["pool"]["capacity_bytes"]
+    eventually(lambda: prometheus.panel("Pool in use")["pool"], pytest.approx(share))
+    return share
+
+
 def agrees_with_status(server, prometheus):
     """Returns the verdict."""
     tokens = server.metric("vllm:prompt_tokens_total")
@@ -52,8 +59,7 @@ def agrees_with_status(server, prometheus):
         tokens = traffic["prompt_tokens"]
         count = sum(tokens.values()) / PROMPT_TOKENS
         has_shares(prometheus, count, GPU=tokens["gpu"], pool=tokens["pool"], disk=tokens["disk"])
-    pool = pytest.approx(found["pool"]["used_bytes"] / found["pool"]["capacity_bytes"])
-    eventually(lambda: prometheus.panel("Pool in use")["pool"], pool)
+    shown_pool_share(prometheus, found)
     assert {one["name"] for one in found["faults"]} == prometheus.alerts()
     return verdict
 
@@ -74,10 +80,7 @@ def test_the_default_options_leave_no_panel_empty(tmp_path):
         assert hit_rate == pytest.approx(restored / (3 * PROMPT_TOKENS - on_gpu), abs=0.005)
         assert prometheus.panel(STAY) == {"on average": "Hardly any evictions"}
         eventually(lambda: prometheus.panel("Capacity misses"), LARGE_ENOUGH)
-        pool = status(server)["pool"]
-        share = pool["used_bytes"] / pool["capacity_bytes"]
-        assert 0 < share < 0.5
-        eventually(lambda: prometheus.panel("Pool in use")["pool"], pytest.approx(share))
+        assert 0 < shown_pool_share(prometheus, status(server)) < 0.1
         assert prometheus.panel("State") == HEALTHY | {"disk": "No disk"}
         assert not any(prometheus.panel("Failures").values())
         assert not prometheus.alerts()

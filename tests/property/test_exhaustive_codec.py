@@ -3,8 +3,7 @@
 
 from exhaustive_world import Bounds
 
-from umbp.fsm import Core, TransferLease
-from umbp.fsm.request import RequestContext
+from umbp.fsm import Core, RequestContext, TransferLease
 
 REQUEST_FIELDS = (
     "request_id source generation epoch state deadline_s wake_s local_tokens question_id "
