@@ -174,6 +174,23 @@ def test_the_wait_ends_although_hits_keep_coming(make_rig, monkeypatch, ends_by)
 
 
 @pytest.mark.usefixtures("overloaded")
+def test_a_prompt_without_a_hash_starts_at_its_deadline_behind_one_with_a_later_deadline(make_rig):
+    rig = busy(make_rig, requests=2)
+    core = rig.side.core
+    rig.add(LOST[0], text(LOST[0]))
+    rig.add("new", [3])
+    queue(rig, *WARM, outputs=2)
+    steps(rig, 6)
+    lost, new = core.requests[LOST[0]], core.requests["new"]
+    assert core.aside == {lost, new}
+    new.standing = new.standing._replace(until_s=core.now_s)
+    steps(rig, 8)
+    assert rig.requests["new"].is_finished()
+    assert core.aside == {lost}
+    rig.run()
+
+
+@pytest.mark.usefixtures("overloaded")
 @pytest.mark.parametrize("has_answer", [False, True])
 def test_only_a_retry_keeps_the_deadline_of_an_equal_prompt(make_rig, has_answer):
     rig, deadlines = busy(make_rig, requests=2), []

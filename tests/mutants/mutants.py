@@ -792,6 +792,12 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
+        "a request that is set aside gets a new deadline",
+        " or request in core.aside\n        if _LOSS",
+        "\n        if _LOSS",
+        (LOST,),
+    ),
+    Mutant(
         "a request loses its turn when its answer grows old",
         " and not keeps_turn",
         "",

@@ -210,7 +210,8 @@ class QueuePass:
             if not facts.is_idle or inquiry.hit != 0:
                 return
             facts.is_behind = facts.is_behind_lookup = False
-        if _LOSS in gatherers and not (request.keeps_turn or request.standing.lost_tokens):
+        is_judged = request.keeps_turn or request.standing.lost_tokens or request in core.aside
+        if _LOSS in gatherers and not is_judged:
             gatherers[_LOSS](inquiry)
             if request.standing.until_s > inquiry.now_s:
                 self.aside.gather(request, facts, inquiry.now_s)
