@@ -13,7 +13,9 @@ from soak.scenario import Scenario
 from soak.traffic import Traffic
 
 from lab.releases import hybrid_may_run_ahead, vllm_is_before
+from lab.sim.faults import TransferFault
 from lab.sim.models import EngineOptions, ModelKind, Sibling, sim_model
+from umbp.fsm import Wait
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_simulation")]
 compares = pytest.mark.skipif(vllm_is_before(0, 35), reason="the measures model the queue of 0.35")
@@ -318,77 +320,26 @@ def test_a_cached_block_before_the_window_does_not_count_as_loaded_again():
 
 
 def test_no_request_passes_an_uncached_one_that_waits_for_a_store():
-    scenario = Scenario(
-        options=EngineOptions(
-            ranks=4,
-            context_ranks=2,
-            async_scheduling=True,
-            num_blocks=25,
-            lazy_offload=True,
-            load_failure_quarantine_ms=3000,
-            max_pinned_percent=25,
-            serialize=True,
-            max_tokens=64,
-            transfer_polling=True,
-            load_overlap=True,
-            max_loras=2,
-        ),
-        adapters=1,
-        pool_objects=256,
-        copy_s=0.003,
-        arrival_s=0.003,
-        lookup_s=0.008,
-        features=(
-            "reused_ids split_steps endless_clients long_answers some_uncached refreshes "
-            "failed_steps pauses evictions late silent held lookup_raise"
-        ),
-        seed=662511006464,
-        actions=(
-            "step:409461 wait:287443 lookups:814299 complete:313731 revive:130319 add:617505 "
-            "clients:254117 step:306361 forget:647186 add:382052 forget:56040 step:998947 "
-            "step:935334 step:59259 stores:104129 step:230791 fail:193677 fail:786505 fail:228293 "
-            "add:156380 restore:165316 add:662385 add:730288 revive:25710 fail:982871 add:736912 "
-            "fail:958031 step:691449 complete:238839 lookups:517874 step:372570 execute:24472 "
-            "fail:902289 step:832865 complete:892402 step:64090 forget:776678 add:525142 "
-            "step:855866 restore:972484 loads:397133 complete:230783 add:773560 revive:122362 "
-            "restore:186256 revive:238609 loads:108791 add:751690 forget:258946 step:414898 "
-            "forget:443170 add:529193 evictions:286086 add:283772 loads:45131 lookups:669600 "
-            "add:40245 fail:350169 wait:314835 reuse_id:889294 step:454016 loads:502290 "
-            "schedule:461376 clients:1016488 step:674290 execute:186807 add:662701 forget:315695 "
-            "add:961398 step:211244 fail:767992 add:396175 evictions:229952 execute:794710 "
-            "forget:261803 complete:714564 add:798708 step:337892 step:897943 step:471008 "
-            "execute:1035111 step:1017673 add:951925 loads:832954 step:834834 evict:536204 "
-            "loads:268954 step:292532 loads:675064 add:168956 step:802777 step:183147 add:925552 "
-            "restore:621894 restore:798731 step:69734 revive:670927 step:676274 step:772863 "
-            "revive:633287 restore:334517 restore:76484 step:313554 step:177232 revive:815055 "
-            "loads:908308 execute:233517 add:543466 stores:303314 step:698347 wait:734236 "
-            "complete:918027 add:517972 add:776915 step:716861 step:576078 restore:715136 "
-            "forget:1002838 add:994894 forget:97864 step:858400 step:681050 revive:407940 "
-            "step:437756 lookups:667904 stores:673427 loads:833118 add:101730 step:247406 "
-            "loads:612315 add:808978 forget:571908 add:701348 forget:238764 step:207892 add:60702 "
-            "add:525979 step:988370 loads:216776 evictions:406142 step:887850 stores:363621 "
-            "complete:533464 forget:364161 revive:1040561 stores:244669 complete:406301 "
-            "step:924232 execute:674344 stores:278796 step:838533 forget:31611 add:111047 "
-            "add:855436 reuse_id:774967 loads:400841 step:624404 stores:1671 step:775318 "
-            "complete:233623 stores:187539 execute:971442 step:159215 forget:545029 forget:476133 "
-            "step:113592 stores:999085 add:328483 evict:459902 add:778078 add:398656 step:389849 "
-            "restore:155727 lookups:572501 stores:954726 add:604145 forget:799272 forget:539940 "
-            "restore:207977 schedule:607741 add:267626 step:976960 forget:164895 evict:830925 "
-            "step:461350 complete:202180 add:147809 step:996044 step:1024610 wait:781682 add:80843 "
-            "step:6646 wait:861625 evictions:131954 complete:278076 step:156970 reuse_id:582764 "
-            "loads:796183 revive:19091 restore:601357 step:50274 add:876483 step:855364 "
-            "step:470891 fail:320882 stores:579732 add:503601 fail:432084 complete:648766 "
-            "forget:732527 step:72090 evict:898286 wait:865028 restore:784384 step:289405 "
-            "complete:199475 complete:10442 restore:1046505 step:36136 step:100279 forget:677681 "
-            "fail:930657 step:1029292 forget:422136 step:715042 add:651961 execute:850503 "
-            "stores:1034456 add:668914 add:193375 restore:634833 restore:41791 step:699500 "
-            "wait:540380 restore:483604 schedule:1014389 add:604462 evict:386227 add:47264 "
-            "lookups:81168 fail:280819 fail:275179 complete:196731 step:486493 step:458282 "
-            "step:365697 add:398797 wait:269004 wait:985465 evict:921964 restore:470803 add:162202 "
-            "step:136712 step:322326 loads:819599 step:820576 step:606143"
-        ),
-    )
-    check(scenario)
+    scenario = Scenario(options=EngineOptions(num_blocks=25, max_tokens=64, lazy_offload=True))
+    engine = ScenarioEngine(scenario, open_world(scenario, model_of(scenario)))
+    for first in range(0, 240, 20):
+        engine.add(list(range(first, first + 17)), 1)
+        engine.drain()
+    engine.plan(loads=(TransferFault.HELD,), stores=(TransferFault.HELD,))
+    engine.watchers.append(NoIdling(engine))
+    engine.add(list(range(17)), 1)
+    engine.add(list(range(300, 344)), 1)  # The free blocks that it leaves are not stored yet.
+    for _ in range(3):
+        engine.step()
+    uncached = engine.add(list(range(350, 380)), 1, sampling={"skip_reading_prefix_cache": True})
+    short = engine.add([400], 1)
+    for _ in range(80):
+        engine.step()
+    core = engine.connector.scheduler_side.core
+    assert core.parked_loads
+    assert core.requests[uncached.request_id].wait is Wait.STORE
+    assert core.requests[short.request_id].wait is Wait.TURN
+    calm_down(engine)
 
 
 def test_vllm_alone_takes_over_a_preempted_request_with_a_part_of_its_answer():
